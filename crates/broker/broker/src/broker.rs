@@ -201,11 +201,11 @@ impl TenantBroker {
             has_sync_gap: false.into(),
             protocols: options.protocols,
             shared_subscriptions: options.shared_subscriptions,
-            peers,
+            peers: peers.clone(),
             paused: PausedConnections::default(),
             member_limits: MemberLimits::default(),
             spools: spool_row.logs.iter().map(|log| LogId(*log)).collect(),
-            authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant),
+            authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant, &peers),
             tenant: options.tenant,
             audit,
             default_tenant: std::sync::OnceLock::new(),
@@ -219,7 +219,7 @@ impl TenantBroker {
         shared.presence.set_rules(&captures);
         shared.router.update(|router| router.captures = captures);
 
-        let owners = ResourceOwners::restore(&*shared.engine)?;
+        let owners = ResourceOwners::restore(&*shared.engine, peers.owner_usage(&shared.tenant))?;
         let coordinators = Coordinators::new(options.coordinators);
         let queues = Queues::new(budget, options.seed.short_value(2));
         let secrets = SecureRandom::new(options.seed.derive(3));

@@ -71,6 +71,7 @@ mod stored_secrets;
 mod streams;
 mod tenant_settings;
 mod tenants;
+mod user_usage;
 mod will;
 
 pub use auth::audit::{Actor, AuditEvent, AuditKind, AuditOptions};

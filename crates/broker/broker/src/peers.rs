@@ -6,10 +6,12 @@
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker_api::{ClientLabel, ConnId};
 use hashbrown::HashMap;
+
+use crate::user_usage::{UserUsage, has_default_users};
 
 /// An open connection.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,12 +106,20 @@ pub(crate) struct Peers {
     pub(crate) capacity: AtomicU64,
     /// The number of tenants besides the default tenant.
     pub(crate) named_tenants: AtomicU64,
+    /// What the users of the default tenant have in use.
+    pub(crate) user_usage: Arc<UserUsage>,
 }
 
 impl Peers {
     /// Creates the table for the I/O workers and the in-process clients.
     pub(crate) fn new(workers: u16) -> Self {
         Self { workers: (0..=workers).map(|_| Mutex::default()).collect(), ..Self::default() }
+    }
+
+    /// Returns the sums to which the streams and queues of a tenant count. A named tenant has its own,
+    /// because it stores only the name of an owner, which can be that of one of its own users.
+    pub(crate) fn owner_usage(&self, tenant: &str) -> Arc<UserUsage> {
+        if has_default_users(tenant) { self.user_usage.clone() } else { Arc::default() }
     }
 
     fn of(&self, worker: u16) -> Option<MutexGuard<'_, WorkerPeers>> {

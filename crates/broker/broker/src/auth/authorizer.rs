@@ -44,7 +44,9 @@ use super::permissions::{address_steps, can_receive, resource_of, symbols};
 use super::principal::{Principal, user_name};
 use crate::context::ids::SessionId;
 use crate::context::turn_steps::TurnSteps;
+use crate::peers::Peers;
 use crate::routing::router::Route;
+use crate::user_usage::{Quantity, UserUsage, has_default_users};
 
 /// The authentication state of a connection.
 #[derive(Clone, Debug)]
@@ -167,6 +169,8 @@ struct AuthState {
     /// The key of this tenant's quota in the policy.
     tenant: Option<Grantee>,
     users: ShardedMap<Arc<str>, ConnectedUser>,
+    /// Counts the connections that the users of the default tenant have in all tenants.
+    user_usage: Arc<UserUsage>,
     /// The number of counted connections over all users.
     authenticated: u64,
     /// The numbers of clients and of leaf nodes of the NATS account that has this tenant.
@@ -184,6 +188,11 @@ struct AuthState {
 impl AuthState {
     fn permissions(&self, conn: ConnId) -> &Arc<Permissions> {
         self.connections.get(&conn).map_or(&self.anonymous, |auth| &auth.permissions)
+    }
+
+    /// Returns `true` if the user of such a connection belongs to the default tenant.
+    fn is_default_user(&self, membership: Membership) -> bool {
+        membership.has_selected_tenant || has_default_users(&self.captures.tenant)
     }
 
     /// Adds a connection, or replaces its entry.
@@ -209,6 +218,9 @@ impl AuthState {
             });
             user.connections += 1;
             self.authenticated += 1;
+            if self.is_default_user(auth.membership) {
+                self.user_usage.adjust(Quantity::Connections, &name, 0, 1);
+            }
         }
 
         let expires_ms = auth.expires_ms();
@@ -238,6 +250,10 @@ impl AuthState {
 
         let Some(name) = auth.counted_user() else { return };
         self.authenticated -= 1;
+        if self.is_default_user(auth.membership) {
+            self.user_usage.adjust(Quantity::Connections, &name, 1, 0);
+        }
+
         let Some(user) = self.users.get_mut(&name) else {
             debug_assert!(false, "the user of a counted connection has an entry");
             return;
@@ -332,6 +348,7 @@ impl Authorizer {
         bans: Bans,
         default_quota: Quota,
         tenant: &str,
+        peers: &Peers,
     ) -> Self {
         let captures = Captures::new(tenant);
         let tenant = (!tenant.is_empty()).then(|| Grantee::Tenant(tenant.to_owned()));
@@ -340,6 +357,7 @@ impl Authorizer {
                 default_quota,
                 tenant,
                 captures,
+                user_usage: peers.user_usage.clone(),
                 ..AuthState::default()
             }),
             epoch: AtomicU64::new(0),
@@ -891,8 +909,13 @@ mod tests {
 
     #[test]
     fn connections_of_one_user_share_permission_allocations() {
-        let authorizer =
-            Authorizer::new(AccessPolicy::default(), Bans::default(), Quota::default(), "");
+        let authorizer = Authorizer::new(
+            AccessPolicy::default(),
+            Bans::default(),
+            Quota::default(),
+            "",
+            &Peers::default(),
+        );
         let auth = |slot, user: &str| {
             let conn = ConnId { worker: 0, slot, generation: 0 };
             let identity = Identity { builtin: false, ..Identity::builtin(user) };

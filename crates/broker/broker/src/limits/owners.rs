@@ -16,6 +16,7 @@ use super::resources::stored_bytes;
 use crate::auth::authorizer::Authorizer;
 use crate::context::Context;
 use crate::context::tables::{OpenError, each_row, table};
+use crate::user_usage::{Quantity, UserUsage};
 
 /// The kinds of resources that count towards quotas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -27,6 +28,13 @@ pub(crate) enum OwnedKind {
 impl OwnedKind {
     fn key(self, name: &[u8]) -> Bytes {
         [self.key_prefix(), name].concat().into()
+    }
+
+    fn quantity(self) -> Quantity {
+        match self {
+            Self::Stream => Quantity::Streams,
+            Self::Queue => Quantity::Queues,
+        }
     }
 
     fn key_prefix(self) -> &'static [u8] {
@@ -43,6 +51,10 @@ pub(crate) struct ResourceOwners {
     /// The owner of each resource, and whether the entry has a row.
     by_key: HashMap<Bytes, (Arc<str>, bool)>,
     counts: HashMap<(OwnedKind, Arc<str>), u64>,
+    /// The bytes in the streams of each user with a storage quota, at the last update.
+    stored_bytes: HashMap<Arc<str>, u64>,
+    /// The sums of `counts` and `stored_bytes` over the tenants that have the same users.
+    user_usage: Arc<UserUsage>,
     /// The numbers of streams and of queues over all users.
     tenant_counts: [u64; 2],
     /// Users whose streams have reached their storage quota.
@@ -51,9 +63,23 @@ pub(crate) struct ResourceOwners {
     full_streams: HashSet<Bytes>,
 }
 
+/// The resources of a deleted tenant no longer count.
+impl Drop for ResourceOwners {
+    fn drop(&mut self) {
+        self.set_stored_bytes(HashMap::new());
+        for ((kind, user), count) in &self.counts {
+            self.user_usage.adjust(kind.quantity(), user, *count, 0);
+        }
+    }
+}
+
 impl ResourceOwners {
-    pub(crate) fn restore(engine: &dyn Engine) -> Result<Self, OpenError> {
+    pub(crate) fn restore(
+        engine: &dyn Engine,
+        user_usage: Arc<UserUsage>,
+    ) -> Result<Self, OpenError> {
         let mut owners = Self::default();
+        owners.user_usage = user_usage;
         each_row(engine, table::OWNERS, |key, user| {
             let kind = match key.first() {
                 Some(b's') => OwnedKind::Stream,
@@ -89,6 +115,7 @@ impl ResourceOwners {
 
     fn add(&mut self, kind: OwnedKind, key: Bytes, user: Arc<str>, stored: bool) {
         *self.counts.entry((kind, user.clone())).or_default() += 1;
+        self.user_usage.adjust(kind.quantity(), &user, 0, 1);
         self.tenant_counts[kind as usize] += 1;
         self.by_key.insert(key, (user, stored));
     }
@@ -116,7 +143,7 @@ impl ResourceOwners {
             OwnedKind::Stream => (quota.streams, Limit::StreamsPerUser),
             OwnedKind::Queue => (quota.queues, Limit::QueuesPerUser),
         };
-        let count = self.counts.get(&(kind, user)).copied().unwrap_or_default();
+        let count = self.user_usage.get(kind.quantity(), &user);
         if user_max.is_some_and(|max| count >= max) {
             return Err(RequestError::Limit(user_limit));
         }
@@ -141,24 +168,27 @@ impl ResourceOwners {
         catalog: &Catalog,
     ) -> bool {
         let of_streams = self.counts.keys().filter(|(kind, _)| *kind == OwnedKind::Stream);
-        let mut free_bytes = authorizer.storage_quotas(of_streams.map(|(_, user)| user));
-        let has_quotas = !free_bytes.is_empty();
-        if !has_quotas && self.over_quota.is_empty() {
+        let quotas = authorizer.storage_quotas(of_streams.map(|(_, user)| user));
+        if quotas.is_empty() && self.stored_bytes.is_empty() {
             return false;
         }
 
-        // `free_bytes` starts as each user's whole quota. Subtract the sizes of the user's streams.
+        let mut used_bytes: HashMap<_, u64> = quotas.keys().map(|user| (user.clone(), 0)).collect();
         for (key, (user, _)) in &self.by_key {
-            if let Some(free) = free_bytes.get_mut(user)
+            if let Some(used) = used_bytes.get_mut(user)
                 && let Some(name) = key.strip_prefix(OwnedKind::Stream.key_prefix())
                 && let Some(stream) = catalog.stream(name)
             {
-                *free = free.saturating_sub(stored_bytes(cx, stream));
+                *used += stored_bytes(cx, stream);
             }
         }
+        self.set_stored_bytes(used_bytes);
 
-        let over_quota =
-            free_bytes.into_iter().filter(|(_, free)| *free == 0).map(|(user, _)| user).collect();
+        let over_quota = quotas
+            .into_iter()
+            .filter(|(user, quota)| self.user_usage.get(Quantity::StoredBytes, user) >= *quota)
+            .map(|(user, _)| user)
+            .collect();
         let before = std::mem::replace(&mut self.over_quota, over_quota);
         for user in self.over_quota.difference(&before) {
             tracing::warn!(
@@ -172,6 +202,17 @@ impl ResourceOwners {
             tracing::info!(?user, "publishing resumed to the streams of a user");
         }
         !self.over_quota.is_empty()
+    }
+
+    fn set_stored_bytes(&mut self, by_user: HashMap<Arc<str>, u64>) {
+        for (user, bytes) in &by_user {
+            let before = self.stored_bytes.remove(user).unwrap_or(0);
+            self.user_usage.adjust(Quantity::StoredBytes, user, before, *bytes);
+        }
+        // The remaining users have no quota or no stream any more.
+        for (user, before) in std::mem::replace(&mut self.stored_bytes, by_user) {
+            self.user_usage.adjust(Quantity::StoredBytes, &user, before, 0);
+        }
     }
 
     /// Sets the streams that reject records whoever owns them. Returns `true` if there are any.
@@ -239,6 +280,7 @@ impl ResourceOwners {
         // The resources of the server and of anonymous clients have no entry.
         let Some((user, stored)) = self.by_key.remove(&key) else { return };
         self.tenant_counts[kind as usize] -= 1;
+        self.user_usage.adjust(kind.quantity(), &user, 1, 0);
         let count_key = (kind, user);
         if let Some(count) = self.counts.get_mut(&count_key) {
             *count -= 1;

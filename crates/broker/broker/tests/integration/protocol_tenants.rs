@@ -2,13 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use broker::TenantError;
-use broker_api::{AccessRequest, ConnId, Reply, RequestError};
+use broker_api::{
+    AccessRequest, ConnId, Limit, Reply, RequestError, StreamDeclaration, StreamRequest,
+};
 use model::record::DeliveryGuarantee;
-use security::Identity;
+use security::{Identity, Quota};
 
 use crate::authorization::{self, GUEST, PlainAuthenticator, log_in};
+use crate::harness::queues::{declare, queue};
 use crate::harness::{TestBroker, TestConfig, conn, memory};
 use crate::tenants::put_user;
 
@@ -126,5 +130,77 @@ fn protocol_tenant_leaves_a_fifth_of_the_disk_to_the_other_protocols() {
         broker.tenants.share_disk(used, 1_000 - used, &BTreeMap::from([(tenant_id, used)]));
         assert_eq!(broker.tenants.broker(TENANT).unwrap().blocked_reason().is_some(), is_blocked);
         assert!(broker.tenants.first().blocked_reason().is_none());
+    }
+}
+
+/// Returns a broker in which eve has this quota, connection 1 in the default tenant, and connection 2
+/// in the protocol's tenant.
+fn with_eve_in_both_tenants(quota: Quota) -> TestBroker {
+    let mut broker = setup();
+    broker.inner.set_quota(quota);
+    assert!(broker.set_authenticated(conn(1), Identity::builtin("eve")));
+    connect(&mut broker, 2, PORT, "eve");
+    broker
+}
+
+fn declare_stream(broker: &mut TestBroker, number: u32) -> Option<Reply> {
+    let filters = vec![model::filter::Filter::mqtt(&"s".into()).unwrap()];
+    let stream =
+        StreamDeclaration { name: "s".into(), filters, partitions: 1, ..Default::default() };
+    broker.request(conn(number), StreamRequest::Declare(Box::new(stream)))
+}
+
+#[test]
+fn connection_quota_of_a_user_covers_all_protocols() {
+    let mut broker = with_eve_in_both_tenants(Quota { connections: Some(2), ..Quota::default() });
+    assert!(broker.on_connect(conn(3), PORT, true));
+    let reply = log_in(&mut broker, conn(3), "eve", "secret");
+    let is_refused = matches!(reply, Reply::Error(RequestError::Limit(Limit::ConnectionsPerUser)));
+    assert!(is_refused, "{reply:?}");
+
+    broker.disconnect(conn(1));
+    connect(&mut broker, 4, PORT, "eve");
+}
+
+#[test]
+fn connection_quota_of_a_user_covers_a_selected_tenant() {
+    let mut broker = setup();
+    broker.inner.set_quota(Quota { connections: Some(1), ..Quota::default() });
+    let first = connect(&mut broker, 1, PORT, "ops");
+    assert!(can_select(&mut broker, first, "acme"));
+
+    assert!(broker.on_connect(conn(2), PORT, true));
+    assert!(matches!(log_in(&mut broker, conn(2), "ops", "secret"), Reply::Error(_)));
+    broker.disconnect(first);
+    connect(&mut broker, 3, PORT, "ops");
+}
+
+#[test]
+fn quotas_for_streams_and_queues_cover_all_protocols() {
+    let quota = Quota { streams: Some(1), queues: Some(1), ..Quota::default() };
+    let mut broker = with_eve_in_both_tenants(quota);
+    assert!(matches!(declare_stream(&mut broker, 1), Some(Reply::Declared(_))));
+    assert!(!matches!(declare(&mut broker, 1, queue("q", true)), Reply::Error(_)));
+
+    let stream = declare_stream(&mut broker, 2);
+    assert!(matches!(stream, Some(Reply::Error(RequestError::Limit(Limit::StreamsPerUser)))));
+    let queue = declare(&mut broker, 2, queue("q", true));
+    assert!(matches!(queue, Reply::Error(RequestError::Limit(Limit::QueuesPerUser))));
+}
+
+#[test]
+fn storage_quota_of_a_user_covers_all_protocols() {
+    let quota = Quota { stored_bytes: Some(1_000), ..Quota::default() };
+    let mut broker = with_eve_in_both_tenants(quota);
+    for number in [1, 2] {
+        assert!(matches!(declare_stream(&mut broker, number), Some(Reply::Declared(_))));
+        broker.publish(conn(number), "s", &"x".repeat(600), DeliveryGuarantee::AtLeastOnce);
+    }
+    broker.advance(Duration::from_secs(1));
+    broker.advance(Duration::from_secs(1));
+
+    for number in [1, 2] {
+        let reply = broker.publish(conn(number), "s", "x", DeliveryGuarantee::AtLeastOnce);
+        assert!(matches!(reply, Reply::Error(RequestError::OverQuota)), "{reply:?}");
     }
 }

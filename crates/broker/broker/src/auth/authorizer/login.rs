@@ -9,6 +9,7 @@ use security::{AccessPolicy, Action, Bans, Decision, Identity, Quota, ResourceKi
 
 use super::{AuthState, Authorizer, ConnectionAuth, intern};
 use crate::auth::principal::Principal;
+use crate::user_usage::Quantity;
 
 /// A verified identity that a connection is about to get.
 #[derive(Debug)]
@@ -151,16 +152,21 @@ impl AuthState {
         let identity = &*principal.identity;
         let quota = self.policy.quota(identity).or(self.connection_quota);
 
+        // The lock lasts until the connection is counted.
+        let user_usage = self.user_usage.clone();
+        let _admission = quota.connections.is_some().then(|| user_usage.lock_admission());
+
         // The checks depend on the origin. An adopted login has passed them on another shard.
         let membership = match origin {
             LoginOrigin::Credentials { former } => {
                 self.check_renewal(conn, &principal)?;
-                self.check_connection_quotas(conn, former, identity, &quota)?;
-                self.membership(conn)
+                let membership = self.membership(conn);
+                self.check_connection_quotas(conn, former, identity, &quota, membership)?;
+                membership
             }
             LoginOrigin::Assigned(membership) => {
                 if membership.is_counted {
-                    self.check_connection_quotas(conn, None, identity, &quota)?;
+                    self.check_connection_quotas(conn, None, identity, &quota, membership)?;
                 }
                 membership
             }
@@ -219,6 +225,7 @@ impl AuthState {
         former: Option<ConnId>,
         identity: &Identity,
         quota: &Quota,
+        membership: Membership,
     ) -> Result<(), RequestError> {
         let is_reached = |limit: Option<u64>, count: u64| limit.is_some_and(|limit| count >= limit);
         let counted_user = |conn: ConnId| self.connections.get(&conn)?.counted_user();
@@ -240,7 +247,11 @@ impl AuthState {
 
         self.check_account_quota(conn, identity)?;
 
-        let connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
+        let mut connected = self.users.get(&identity.user).map_or(0, |user| user.connections);
+        if self.is_default_user(membership) {
+            // The sum lacks the connections of a namesake that belongs to this tenant.
+            connected = connected.max(self.user_usage.get(Quantity::Connections, &identity.user));
+        }
         let mut others_of_user = connected - replaced;
         if current_user.as_ref() == Some(&identity.user) {
             others_of_user -= 1;
