@@ -8,6 +8,9 @@
 //! reads one log. A compaction replaces a log that has doubled in size by one record for each name.
 //! One write or compaction runs at a time, and no client waits for it.
 //!
+//! Anybody can be refused under any number of names, so refusals may add only a limited number of bytes
+//! per second.
+//!
 //! A history that is not persistent never writes. Its records keep waiting, and sweeps remove the oldest.
 
 mod logs;
@@ -17,6 +20,7 @@ pub(crate) mod record;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use model::budget::MemoryAccount;
@@ -44,6 +48,12 @@ const WRITE_BURST: u32 = 60;
 const SWEEPS_PER_WRITE: u32 = 10;
 /// The upper bound on the memory that a sweep leaves to a history that is not persistent.
 const UNSTORED_BYTES_MAX: usize = 8 << 20;
+/// The number of groups into which the addresses of refused clients are hashed. Each has its own rate,
+/// so that one address cannot hide the refusals of all others.
+const ADDRESS_GROUPS: usize = 8;
+/// The bytes that the refusals of one group can add to the logs at once, and with each sweep after that.
+const REFUSAL_BURST_BYTES: usize = 256 << 10;
+const REFUSAL_BYTES_PER_SWEEP: usize = 512;
 
 /// The events of this component, which worker 0 handles.
 #[derive(Debug)]
@@ -91,10 +101,38 @@ struct State {
     sizes: BTreeMap<LogId, LogSize>,
     /// Each write of a sweep adds [`SWEEPS_PER_WRITE`], and each sweep subtracts one.
     write_debt: u32,
-    dropped: usize,
+    /// For each group of addresses, each stored refusal adds its size, and each sweep subtracts
+    /// [`REFUSAL_BYTES_PER_SWEEP`].
+    refusal_debts: [usize; ADDRESS_GROUPS],
+    dropped: DroppedEvents,
+}
+
+/// The numbers of events that the history has not accepted.
+#[derive(Debug, Default)]
+pub(crate) struct DroppedEvents {
+    /// Too many records were waiting.
+    pub(crate) without_room: usize,
+    /// Refusals exceeded their rate.
+    pub(crate) above_rate: usize,
 }
 
 impl State {
+    /// Charges a record of refusals to the rate of its address. Returns `false` if that is used up.
+    fn admit_refusals(&mut self, name: &str, record: &ClientRecord) -> bool {
+        let Some(last) = record.events.last() else { return true };
+        // A repetition only raises the count of an event that is already paid for.
+        if self.waiting.get(name).is_some_and(|earlier| earlier.is_repeated_by(record)) {
+            return true;
+        }
+
+        let debt = &mut self.refusal_debts[group_of(last.address)];
+        if *debt >= REFUSAL_BURST_BYTES {
+            return false;
+        }
+        *debt += Entry::new(name, record).size();
+        true
+    }
+
     fn take_waiting(&mut self) -> NamedRecords {
         let mut records = Vec::new();
         let mut bytes = 0;
@@ -155,6 +193,15 @@ fn log_of(name: &str) -> LogId {
     CLIENT_HISTORY[hash as usize % CLIENT_HISTORY.len()]
 }
 
+fn group_of(address: Option<IpAddr>) -> usize {
+    let hash = match address {
+        Some(IpAddr::V4(address)) => broker_api::partition_hash(&address.octets()),
+        Some(IpAddr::V6(address)) => broker_api::partition_hash(&address.octets()),
+        None => 0,
+    };
+    (hash >> 8) as usize % ADDRESS_GROUPS
+}
+
 /// The history of one tenant. Only the engine's locks are taken under its state.
 #[derive(Debug)]
 pub(crate) struct ClientHistory {
@@ -181,12 +228,29 @@ impl ClientHistory {
 
     /// Adds a record, or counts it as dropped. Returns `true` if it has completed a write.
     pub(crate) fn add(&self, name: &str, record: ClientRecord) -> bool {
+        let state = &mut *self.lock();
+        if self.is_persistent && record.is_only_refused() && !state.admit_refusals(name, &record) {
+            state.dropped.above_rate += record.events.len();
+            return false;
+        }
+        self.enqueue(state, name, record)
+    }
+
+    /// Takes records back that [`Self::take_waiting`] has returned.
+    pub(crate) fn put_back(&self, records: NamedRecords) {
+        let state = &mut *self.lock();
+        for (name, record) in records {
+            self.enqueue(state, &name, record);
+        }
+    }
+
+    /// Like [`Self::add`], without the rate of refusals.
+    fn enqueue(&self, state: &mut State, name: &str, record: ClientRecord) -> bool {
         let limit = self.budget.share(WAITING_PERCENT, WAITING_BYTES_MAX);
         let limit = if record.is_only_refused() { limit / 2 } else { limit };
-        let state = &mut *self.lock();
         let bytes_before = state.waiting_bytes;
         if bytes_before >= limit {
-            state.dropped += record.events.len();
+            state.dropped.without_room += record.events.len();
             return false;
         }
 
@@ -204,6 +268,13 @@ impl ClientHistory {
     /// Returns `true` if enough records wait for a write that does not wait for a sweep.
     pub(crate) fn has_full_write(&self) -> bool {
         self.lock().waiting_bytes >= WRITE_AT_BYTES
+    }
+
+    /// Renews the rate of refusals. Each sweep must call it, on every shard.
+    pub(crate) fn renew_refusal_rate(&self) {
+        for debt in &mut self.lock().refusal_debts {
+            *debt = debt.saturating_sub(REFUSAL_BYTES_PER_SWEEP);
+        }
     }
 
     /// Counts a sweep, and returns `true` if it must start a write.
@@ -228,8 +299,8 @@ impl ClientHistory {
         is_due
     }
 
-    /// Returns the number of events that were dropped since the last call.
-    pub(crate) fn take_dropped(&self) -> usize {
+    /// Returns the events that were dropped since the last call.
+    pub(crate) fn take_dropped(&self) -> DroppedEvents {
         std::mem::take(&mut self.lock().dropped)
     }
 
@@ -265,13 +336,14 @@ impl ClientHistory {
 
     /// Ends a write or a compaction. The records of a failed write wait for the next one.
     pub(crate) fn end_write(&self, is_stored: bool) {
-        let activity = std::mem::take(&mut self.lock().activity);
+        let state = &mut *self.lock();
+        let activity = std::mem::take(&mut state.activity);
         if let Activity::Writing(writes) = activity
             && !is_stored
         {
             let entries = writes.into_values().flat_map(|write| write.entries).collect();
             let decoded = logs::merge(entries, &mut |name, record| {
-                self.add(name, record);
+                self.enqueue(state, name, record);
             });
             debug_assert!(decoded.is_ok(), "this broker has encoded the entries");
         }

@@ -260,6 +260,11 @@ impl ClientRecord {
         self.events.iter().all(|event| EventClass::of(event) == EventClass::Refused)
     }
 
+    /// Returns `true` if a later record only repeats events of this one.
+    pub(super) fn is_repeated_by(&self, later: &Self) -> bool {
+        later.events.iter().all(|event| self.events.iter().any(|known| event.repeats(known)))
+    }
+
     /// Estimates the memory in bytes.
     pub(super) fn memory(&self) -> usize {
         let will = self.settings.as_ref().and_then(|settings| settings.will.as_ref());

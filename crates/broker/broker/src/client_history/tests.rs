@@ -38,6 +38,7 @@ impl Fixture {
     }
 
     fn store(&mut self, name: &str, user: &str, kind: HistoryEventKind) {
+        self.history.renew_refusal_rate();
         self.add(name, user, kind);
         self.submit(self.history.begin_write(&self.engine));
         self.history.end_write(true);
@@ -105,7 +106,33 @@ fn history_keeps_room_for_accepted_clients_when_nothing_is_written() {
     let mut fixture = Fixture::new();
     (0..100).for_each(|number| fixture.add(&format!("stranger-{number}"), "", WRONG_PASSWORD));
     fixture.add("pump", "", Connected(1));
-    assert!(fixture.history.take_dropped() > 80);
+    assert!(fixture.history.take_dropped().without_room > 80);
+    assert_eq!(fixture.record("pump").events.len(), 1);
+}
+
+#[test]
+fn flood_of_refusals_is_written_at_a_limited_rate_and_hides_no_other_address() {
+    let mut fixture = Fixture::new();
+    fixture.history.budget = MemoryAccount::new(MemoryBudget::new(1 << 30).into()).into();
+    let refuse = |name: &str, host: u8| {
+        let event = HistoryEvent::new(WRONG_PASSWORD, 0, "", "");
+        let address = Some([10, 0, 0, host].into());
+        fixture.history.add(name, HistoryEvent { address, ..event }.into());
+    };
+    let flood = |second: u32| {
+        fixture.history.renew_refusal_rate();
+        (0..2_000).for_each(|number| refuse(&format!("{second}-{number:0250}"), 1));
+        fixture.history.take_waiting().iter().map(|(name, _)| name.len()).sum::<usize>()
+    };
+
+    assert!((REFUSAL_BURST_BYTES / 2..=REFUSAL_BURST_BYTES).contains(&flood(0)));
+    assert!((1..=2 * REFUSAL_BYTES_PER_SWEEP).contains(&flood(1)));
+    assert!(fixture.history.take_dropped().above_rate > 2_900);
+
+    let other = (2..).find(|host| {
+        group_of(Some([10, 0, 0, *host].into())) != group_of(Some([10, 0, 0, 1].into()))
+    });
+    refuse("pump", other.expect("there are several groups"));
     assert_eq!(fixture.record("pump").events.len(), 1);
 }
 
@@ -245,5 +272,5 @@ fn history_without_persistence_keeps_latest_clients_and_never_writes() {
     assert!(fixture.history.next_final_write(&fixture.engine).is_none());
     assert_eq!(fixture.problems("pump-99"), [ClientProblem::Rejected]);
     assert!(fixture.record("pump-0").events.is_empty());
-    assert_eq!(fixture.history.take_dropped(), 0);
+    assert_eq!(fixture.history.take_dropped().without_room, 0);
 }

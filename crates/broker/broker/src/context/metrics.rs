@@ -158,7 +158,7 @@ counters! {
     sessions_expired,
     /// Client events that were stored.
     client_events,
-    /// Client events that were dropped because too many were waiting for storage.
+    /// Client events that were dropped because too many were waiting, or too many logins failed.
     client_events_dropped,
     /// Audit events that are only in the server's log, because too many were waiting for storage.
     audit_events_dropped,

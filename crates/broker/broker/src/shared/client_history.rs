@@ -13,10 +13,10 @@ use super::SharedState;
 use crate::auth::audit::AuditEvent;
 use crate::auth::permissions::has_grant_for;
 use crate::auth::principal::Principal;
-use crate::client_history::ClientHistoryEvent;
 use crate::client_history::record::{
     ClientRecord, HistoryEvent, HistoryEventKind, MissingGrant, TEXT_BYTES_MAX, shortened,
 };
+use crate::client_history::{ClientHistoryEvent, DroppedEvents};
 use crate::context::metrics::add;
 use crate::event::EventKind;
 use crate::sharding::shards::message::Frame;
@@ -60,17 +60,28 @@ impl SharedState {
 
     /// Does the work that is due once per second.
     pub(crate) fn sweep_client_history(&self) {
+        self.client_history.renew_refusal_rate();
         if !self.shards.is_home() {
             self.forward_client_history();
         } else if self.client_history.on_sweep() {
             self.post(0, ClientHistoryEvent::Write);
         }
 
-        if let dropped @ 1.. = self.client_history.take_dropped() {
-            add(&self.counters.client_events_dropped, dropped);
+        let DroppedEvents { without_room, above_rate } = self.client_history.take_dropped();
+        if above_rate > 0 {
+            add(&self.counters.client_events_dropped, above_rate);
             tracing::warn!(
                 tenant = &*self.tenant,
-                dropped,
+                dropped = above_rate,
+                "failed to add refused logins to the client history: they exceed its rate; find \
+                 their addresses in the audit log, and repair or ban these clients"
+            );
+        }
+        if without_room > 0 {
+            add(&self.counters.client_events_dropped, without_room);
+            tracing::warn!(
+                tenant = &*self.tenant,
+                dropped = without_room,
                 "failed to add events to the client history: too many are waiting for storage; \
                  check the disk and, in a cluster, the leader of the tenant's home"
             );
@@ -115,9 +126,7 @@ impl SharedState {
         let to_home = ShardChannelKey { peer: self.shards.home(), is_initiator: true };
         let frame = Frame::ClientHistory(self.shards.tenant(), records.clone());
         if !self.shards.shard_channels.try_send(to_home, &frame) {
-            for (name, record) in records {
-                self.client_history.add(&name, record);
-            }
+            self.client_history.put_back(records);
         }
     }
 }
