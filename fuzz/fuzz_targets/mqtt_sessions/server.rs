@@ -104,7 +104,7 @@ impl Server {
             quota: Quota::default(),
             retained: broker::RetainedLimits::default(),
             max_delayed_bytes: None,
-            persists_client_history: true,
+            client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: broker::SharedSubscriptionConfig::default(),
             tenant: Arc::default(),

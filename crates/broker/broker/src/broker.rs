@@ -174,7 +174,7 @@ impl TenantBroker {
         let batches = Arc::new(BatchCache::new(budget.clone()));
         let is_cluster = shards.shard_channels.is_cluster();
         let shared = Arc::new(SharedState {
-            client_history: ClientHistory::new(budget.clone(), options.persists_client_history),
+            client_history: ClientHistory::new(budget.clone(), options.client_history),
             presence: Presence::restore(&*engine, options.now.instant, is_cluster),
             events,
             router: SharedRouter::for_node(&options.node.get()),

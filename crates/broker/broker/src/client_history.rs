@@ -8,6 +8,9 @@
 //! reads one log. A compaction replaces a log that has doubled in size by one record for each name.
 //! One write or compaction runs at a time, and no client waits for it.
 //!
+//! A compaction also applies the age limit. Every log is searched for expired events after a start, and
+//! whenever the limit has advanced by a step. The engine erases the replaced records by its deadline.
+//!
 //! Anybody can be refused under any number of names, so refusals may add only a limited number of bytes
 //! per second.
 //!
@@ -19,7 +22,7 @@ pub(crate) mod record;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -27,7 +30,7 @@ use model::budget::MemoryAccount;
 use storage::{Engine, LogId, Op, ReadError};
 
 use self::logs::Entry;
-use self::record::ClientRecord;
+use self::record::{ClientRecord, Presence};
 use crate::context::reserved_logs::CLIENT_HISTORY;
 
 /// The percentage of the memory budget for the waiting records, and its upper bound in bytes.
@@ -54,11 +57,28 @@ const ADDRESS_GROUPS: usize = 8;
 /// The bytes that the refusals of one group can add to the logs at once, and with each sweep after that.
 const REFUSAL_BURST_BYTES: usize = 256 << 10;
 const REFUSAL_BYTES_PER_SWEEP: usize = 512;
+/// The number of times that the logs are searched for expired events within the age limit.
+const EXPIRY_STEPS: i64 = 30;
+
+/// The settings of the client history.
+#[derive(Clone, Copy, Debug)]
+pub struct ClientHistoryOptions {
+    /// Whether the history is stored. Otherwise its latest records stay in memory.
+    pub is_persistent: bool,
+    /// Maximum age of an event in milliseconds. It can be removed a thirtieth of this time earlier.
+    pub max_age_ms: u64,
+}
+
+impl Default for ClientHistoryOptions {
+    fn default() -> Self {
+        Self { is_persistent: true, max_age_ms: 30 * 86_400_000 }
+    }
+}
 
 /// The events of this component, which worker 0 handles.
 #[derive(Debug)]
 pub(crate) enum ClientHistoryEvent {
-    /// Records are waiting.
+    /// Records are waiting, or a log must be searched for expired events.
     Write,
     /// A reader thread has produced the operations that replace a log.
     Compacted(Vec<Op>),
@@ -82,8 +102,43 @@ enum Activity {
     #[default]
     Idle,
     Writing(BTreeMap<LogId, LogWrite>),
-    Compacting,
+    Compacting(LogId),
 }
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CompactionCause {
+    Growth,
+    Expiry,
+}
+
+/// A compaction that has begun.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Compaction {
+    log: LogId,
+    cause: CompactionCause,
+    expired_before_ms: i64,
+}
+
+impl Compaction {
+    /// Returns `true` if a name belongs to the compacted log.
+    pub(crate) fn covers(&self, name: &str) -> bool {
+        log_of(name) == self.log
+    }
+}
+
+/// The progress of the search for expired events.
+#[derive(Debug, Default)]
+struct Expiry {
+    /// The events before this time have expired, in Unix milliseconds.
+    before_ms: i64,
+    /// The logs that remain to be searched.
+    logs: BTreeSet<LogId>,
+    /// `false` from the start of a search until the next sweep, so that writes get their turns.
+    can_search: bool,
+}
+
+/// Returns what remains of the record of a name.
+type Edit<'a> = &'a dyn Fn(&str, ClientRecord) -> Option<ClientRecord>;
 
 /// The sizes that decide when a log is compacted, in bytes.
 #[derive(Debug)]
@@ -105,6 +160,7 @@ struct State {
     /// [`REFUSAL_BYTES_PER_SWEEP`].
     refusal_debts: [usize; ADDRESS_GROUPS],
     dropped: DroppedEvents,
+    expiry: Expiry,
 }
 
 /// The numbers of events that the history has not accepted.
@@ -117,6 +173,23 @@ pub(crate) struct DroppedEvents {
 }
 
 impl State {
+    /// Returns `true` if a write or a compaction can begin.
+    fn can_begin(&self) -> bool {
+        matches!(self.activity, Activity::Idle)
+    }
+
+    /// Changes or removes the waiting records of one log.
+    fn edit_waiting(&mut self, log: LogId, edit: Edit<'_>) {
+        let of_log = Vec::from_iter(self.waiting.extract_if(.., |name, _| log_of(name) == log));
+        for (name, record) in of_log {
+            self.waiting_bytes -= name.len() + record.memory();
+            if let Some(record) = edit(&name, record) {
+                self.waiting_bytes += name.len() + record.memory();
+                self.waiting.insert(name, record);
+            }
+        }
+    }
+
     /// Charges a record of refusals to the rate of its address. Returns `false` if that is used up.
     fn admit_refusals(&mut self, name: &str, record: &ClientRecord) -> bool {
         let Some(last) = record.events.last() else { return true };
@@ -209,12 +282,12 @@ pub(crate) struct ClientHistory {
     /// Lets one query at a time hold a log in memory.
     query: Mutex<()>,
     budget: Arc<MemoryAccount>,
-    is_persistent: bool,
+    options: ClientHistoryOptions,
 }
 
 impl ClientHistory {
-    pub(crate) fn new(budget: Arc<MemoryAccount>, is_persistent: bool) -> Self {
-        Self { state: Mutex::default(), query: Mutex::default(), budget, is_persistent }
+    pub(crate) fn new(budget: Arc<MemoryAccount>, options: ClientHistoryOptions) -> Self {
+        Self { state: Mutex::default(), query: Mutex::default(), budget, options }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -229,7 +302,10 @@ impl ClientHistory {
     /// Adds a record, or counts it as dropped. Returns `true` if it has completed a write.
     pub(crate) fn add(&self, name: &str, record: ClientRecord) -> bool {
         let state = &mut *self.lock();
-        if self.is_persistent && record.is_only_refused() && !state.admit_refusals(name, &record) {
+        if self.options.is_persistent
+            && record.is_only_refused()
+            && !state.admit_refusals(name, &record)
+        {
             state.dropped.above_rate += record.events.len();
             return false;
         }
@@ -280,7 +356,7 @@ impl ClientHistory {
     /// Counts a sweep, and returns `true` if it must start a write.
     pub(crate) fn on_sweep(&self) -> bool {
         let mut state = self.lock();
-        if !self.is_persistent {
+        if !self.options.is_persistent {
             // Stay well below the size at which `add` drops new records.
             let limit = self.budget.share(WAITING_PERCENT, WAITING_BYTES_MAX) / 4;
             let limit = limit.min(UNSTORED_BYTES_MAX);
@@ -311,12 +387,12 @@ impl ClientHistory {
 
     /// Returns the operations of the next write, if one can start. [`Self::end_write`] must follow.
     pub(crate) fn begin_write(&self, engine: &dyn Engine) -> Option<Vec<Op>> {
-        if !self.is_persistent {
+        if !self.options.is_persistent {
             return None;
         }
 
         let mut state = self.lock();
-        if state.waiting.is_empty() || !matches!(state.activity, Activity::Idle) {
+        if state.waiting.is_empty() || !state.can_begin() {
             return None;
         }
         let (writes, ops) = state.plan_write(engine);
@@ -326,7 +402,7 @@ impl ClientHistory {
 
     /// Returns the operations of a write at shutdown, which cannot wait for an earlier one.
     pub(crate) fn next_final_write(&self, engine: &dyn Engine) -> Option<Vec<Op>> {
-        if !self.is_persistent {
+        if !self.options.is_persistent {
             return None;
         }
 
@@ -337,51 +413,104 @@ impl ClientHistory {
     /// Ends a write or a compaction. The records of a failed write wait for the next one.
     pub(crate) fn end_write(&self, is_stored: bool) {
         let state = &mut *self.lock();
-        let activity = std::mem::take(&mut state.activity);
-        if let Activity::Writing(writes) = activity
-            && !is_stored
-        {
-            let entries = writes.into_values().flat_map(|write| write.entries).collect();
-            let decoded = logs::merge(entries, &mut |name, record| {
-                self.enqueue(state, name, record);
-            });
-            debug_assert!(decoded.is_ok(), "this broker has encoded the entries");
+        match std::mem::take(&mut state.activity) {
+            Activity::Writing(writes) if !is_stored => {
+                let entries = writes.into_values().flat_map(|write| write.entries).collect();
+                let decoded = logs::merge(entries, &mut |name, record| {
+                    self.enqueue(state, name, record);
+                });
+                debug_assert!(decoded.is_ok(), "this broker has encoded the entries");
+            }
+            // The log can still have expired events.
+            Activity::Compacting(log) if !is_stored => _ = state.expiry.logs.insert(log),
+            Activity::Idle | Activity::Writing(_) | Activity::Compacting(_) => {}
         }
     }
 
-    /// Returns a log that is due for [`Self::compact`]. [`Self::end_write`] must follow.
-    pub(crate) fn begin_compaction(&self) -> Option<LogId> {
-        let growth_min = self.log_bytes_max() / GROWTH_DIVISOR;
-        let state = &mut *self.lock();
-        debug_assert!(matches!(state.activity, Activity::Idle), "a write has just ended");
-        let mut sizes = state.sizes.iter();
-        let (log, _) = sizes.find(|(_, size)| size.appended > size.compacted.max(growth_min))?;
-        state.activity = Activity::Compacting;
-        Some(*log)
+    /// Returns `true` if a log must be searched for expired events. Each sweep allows one such search.
+    pub(crate) fn plan_expiry(&self, engine: &dyn Engine, now_ms: i64) -> bool {
+        // The limit advances in steps, and is rounded so that it is never late.
+        let max_age_ms = i64::try_from(self.options.max_age_ms).unwrap_or(i64::MAX);
+        let step_ms = (max_age_ms / EXPIRY_STEPS).max(1);
+        let before_ms = (now_ms.saturating_sub(max_age_ms) / step_ms + 1) * step_ms;
+
+        let State { expiry, waiting, .. } = &mut *self.lock();
+        if expiry.logs.is_empty() && expiry.before_ms != before_ms {
+            expiry.before_ms = before_ms;
+            let stored =
+                CLIENT_HISTORY.into_iter().filter(|log| !logs::offsets(engine, *log).is_empty());
+            let expired = waiting.iter().filter(|(_, record)| record.has_older_than(before_ms));
+            expiry.logs = stored.chain(expired.map(|(name, _)| log_of(name))).collect();
+        }
+        expiry.can_search = !expiry.logs.is_empty();
+        expiry.can_search
     }
 
-    /// Reads a log and returns the operations that replace its content. It blocks.
-    pub(crate) fn compact(&self, engine: &dyn Engine, log: LogId) -> Vec<Op> {
+    /// Returns the work for [`Self::compact`], if any can start. [`Self::end_write`] must follow.
+    pub(crate) fn begin_compaction(&self) -> Option<Compaction> {
+        let growth_min = self.log_bytes_max() / GROWTH_DIVISOR;
+        let state = &mut *self.lock();
+        if !state.can_begin() {
+            return None;
+        }
+
+        let mut sizes = state.sizes.iter();
+        let grown = sizes.find(|(_, size)| size.appended > size.compacted.max(growth_min));
+        let (log, cause) = match grown {
+            Some((log, _)) => (*log, CompactionCause::Growth),
+            None if std::mem::take(&mut state.expiry.can_search) => {
+                (state.expiry.logs.pop_first()?, CompactionCause::Expiry)
+            }
+            None => return None,
+        };
+        state.activity = Activity::Compacting(log);
+        Some(Compaction { log, cause, expired_before_ms: state.expiry.before_ms })
+    }
+
+    /// Reads a log and returns the operations that replace its content, or none if it can stay as it is.
+    /// `online` has the names in this log that are connected. It blocks.
+    pub(crate) fn compact(
+        &self,
+        engine: &dyn Engine,
+        Compaction { log, cause, expired_before_ms }: Compaction,
+        online: &BTreeSet<String>,
+    ) -> Vec<Op> {
+        let expire = |name: &str, record: ClientRecord| {
+            let presence = if online.contains(name) { Presence::Online } else { Presence::Offline };
+            record.without_older_than(expired_before_ms, presence)
+        };
+        self.lock().edit_waiting(log, &expire);
+
         let bytes_max = self.log_bytes_max();
         let offsets = logs::offsets(engine, log);
         let read = logs::read(engine, log, offsets.clone(), &|_| true);
-        let (entries, first) = match read.and_then(|entries| logs::compact(entries, bytes_max)) {
-            Ok(entries) => (entries, offsets.end),
-            Err(error) => {
-                // Try again after further growth, but do not let an unreadable log fill the disk.
-                let is_discarded = engine.bounds(log).is_some_and(|it| it.bytes > bytes_max as u64);
-                tracing::warn!(
-                    %error,
-                    is_discarded,
-                    "failed to compact a part of the client history; check the disk and the object tier"
-                );
-                (Vec::new(), if is_discarded { offsets.end } else { offsets.start })
-            }
-        };
+        let has_expired = |entry: &Entry| entry.has_older_than(expired_before_ms);
+        if cause == CompactionCause::Expiry
+            && read.as_ref().is_ok_and(|entries| !entries.iter().any(has_expired))
+        {
+            return Vec::new();
+        }
 
+        let error = match read.and_then(|entries| logs::compact(entries, bytes_max, &expire)) {
+            Ok(entries) => return self.replace_ops(log, &entries, offsets.end),
+            Err(error) => error,
+        };
+        // Try again after further growth, but do not let an unreadable log fill the disk.
+        let is_discarded = cause == CompactionCause::Growth
+            && engine.bounds(log).is_some_and(|it| it.bytes > bytes_max as u64);
+        tracing::warn!(
+            %error,
+            is_discarded,
+            "failed to compact a part of the client history; check the disk and the object tier"
+        );
+        self.replace_ops(log, &[], if is_discarded { offsets.end } else { offsets.start })
+    }
+
+    /// Returns the operations that replace the records of a log before the offset `first`.
+    fn replace_ops(&self, log: LogId, entries: &[Entry], first: u64) -> Vec<Op> {
         let compacted = entries.iter().map(Entry::size).sum();
         self.lock().sizes.insert(log, LogSize { compacted, appended: 0 });
-        logs::append_ops(log, &entries).chain([Op::Trim { log, first }]).collect()
+        logs::append_ops(log, entries).chain([Op::Trim { log, first }]).collect()
     }
 
     /// Returns the record of a name. It blocks.

@@ -120,7 +120,7 @@ fn options(settings: &Settings) -> TenantOptions {
         audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
-        persists_client_history: true,
+        client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: settings.budget.clone(),

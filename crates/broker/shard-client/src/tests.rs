@@ -173,7 +173,7 @@ pub(crate) fn options(now: Now) -> TenantOptions {
         audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
-        persists_client_history: true,
+        client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: Arc::<MemoryBudget>::default(),

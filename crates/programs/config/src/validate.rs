@@ -270,6 +270,9 @@ impl LoadedConfig {
         if !(100..=600_000).contains(&self.config.history.interval.0) {
             return Err(self.invalid("history.interval", "must be between 100 ms and 10 minutes"));
         }
+        if self.config.history.client_max_age.0 < 1_000 {
+            return Err(self.invalid("history.client_max_age", "must be at least 1 second"));
+        }
         if self.config.http.management_port > u16::MAX.into() {
             return Err(self.invalid("http.management_port", "must be at most 65535"));
         }

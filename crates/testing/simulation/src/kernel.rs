@@ -66,7 +66,7 @@ fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> TenantOpti
         audit: <_>::default(),
         retained: <_>::default(),
         max_delayed_bytes: None,
-        persists_client_history: true,
+        client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: <_>::default(),
         budget: Arc::default(),

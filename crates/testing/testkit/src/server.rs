@@ -286,7 +286,7 @@ fn tenant_options(
             audit: <_>::default(),
             retained: <_>::default(),
             max_delayed_bytes: None,
-            persists_client_history: true,
+            client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: <_>::default(),
             budget: settings.budget.clone(),

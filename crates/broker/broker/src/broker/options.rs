@@ -12,6 +12,7 @@ use security::Quota;
 use crate::auth::audit::AuditOptions;
 use crate::auth::authenticator::Authenticator;
 use crate::auth::caller::ServiceHost;
+use crate::client_history::ClientHistoryOptions;
 use crate::context::tables::DEFAULT_STREAM;
 use crate::retained::store::RetainedLimits;
 use crate::routing::groups::SharedSubscriptionConfig;
@@ -85,8 +86,8 @@ pub struct TenantOptions {
     pub retained: RetainedLimits,
     /// Maximum size of the delayed messages on disk in bytes.
     pub max_delayed_bytes: Option<u64>,
-    /// Whether the client history is stored. Otherwise its latest records stay in memory.
-    pub persists_client_history: bool,
+    /// The settings of the client history.
+    pub client_history: ClientHistoryOptions,
     /// The settings of shared subscriptions.
     pub shared_subscriptions: SharedSubscriptionConfig,
     /// The memory budget.

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hashbrown::HashMap;
 use storage::{Engine, LogId, Op, ReadError, RetentionPolicy, WriteMode};
 
+use super::Edit;
 use super::record::ClientRecord;
 use crate::context::reserved_logs;
 
@@ -35,6 +36,11 @@ impl Entry {
 
     pub(super) fn size(&self) -> usize {
         self.0.len() + self.1.len()
+    }
+
+    /// See [`ClientRecord::has_older_than`]. A malformed entry counts, so that a compaction reports it.
+    pub(super) fn has_older_than(&self, before_ms: i64) -> bool {
+        wire::decode(&self.1).map_or(true, |record: ClientRecord| record.has_older_than(before_ms))
     }
 }
 
@@ -128,11 +134,16 @@ impl Group {
     }
 }
 
-/// Returns one entry for each name, with at most `bytes_max` in total. The largest group loses its
-/// oldest names first, so that no user can displace the clients of the others.
-pub(super) fn compact(entries: Vec<Entry>, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
+/// Returns one entry for each name that `edit` keeps, with at most `bytes_max` in total. The largest
+/// group loses its oldest names first, so that no user can displace the clients of the others.
+pub(super) fn compact(
+    entries: Vec<Entry>,
+    bytes_max: usize,
+    edit: Edit<'_>,
+) -> Result<Vec<Entry>, ReadError> {
     let mut clients = Vec::new();
     merge(entries, &mut |name, record| {
+        let Some(record) = edit(name, record) else { return };
         let last_ms = record.events.last().map(|event| event.at_ms);
         clients.push((last_ms, Group::of(&record), Entry::new(name, &record)));
     })?;

@@ -5,7 +5,9 @@
 
 use std::net::IpAddr;
 
-use broker_api::{ClientTraffic, DisconnectReason, NegotiatedOptions, SessionOptions};
+use broker_api::{
+    ClientTraffic, DisconnectReason, MessageSummary, NegotiatedOptions, SessionOptions,
+};
 use wire::{Decoder, Encoder, Wire};
 
 /// Maximum length of a text that a client has chosen, in bytes.
@@ -193,6 +195,17 @@ pub struct ConnectSettings {
 
 encode_as_tuple!(ConnectSettings: protocol, session, negotiated, will);
 
+/// Whether a client has a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    Online,
+    Offline,
+}
+
+fn time_ms(message: &MessageSummary<'_>) -> i64 {
+    i64::from(message.at_secs) * 1000
+}
+
 /// What the broker remembers about a client name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientRecord {
@@ -258,6 +271,46 @@ impl ClientRecord {
     /// Returns `true` if the record has nothing but refusals, which need no login.
     pub(super) fn is_only_refused(&self) -> bool {
         self.events.iter().all(|event| EventClass::of(event) == EventClass::Refused)
+    }
+
+    /// Returns `true` if an event or a message precedes a time in Unix milliseconds.
+    pub(super) fn has_older_than(&self, before_ms: i64) -> bool {
+        self.events.iter().any(|event| event.at_ms < before_ms)
+            || self.traffic.messages().any(|message| time_ms(&message) < before_ms)
+    }
+
+    /// Removes the events and messages before a time in Unix milliseconds. Returns `None` if no event
+    /// remains.
+    pub(super) fn without_older_than(mut self, before_ms: i64, presence: Presence) -> Option<Self> {
+        if !self.has_older_than(before_ms) {
+            return Some(self);
+        }
+
+        // A device that has stayed connected for all that time must remain in the list of clients.
+        let is_connect =
+            |event: &&HistoryEvent| matches!(event.kind, HistoryEventKind::Connected(_));
+        let open = match presence {
+            Presence::Online => self.events.iter().rfind(is_connect).map(|event| event.kind),
+            Presence::Offline => None,
+        };
+        self.events.retain(|event| event.at_ms >= before_ms || Some(event.kind) == open);
+        if self.connection_events().next().is_none() {
+            // Refusals, which anybody can cause, must not preserve the data of old connections.
+            return (!self.events.is_empty())
+                .then(|| Self { events: self.events, ..Self::default() });
+        }
+
+        if self.traffic.messages().any(|message| time_ms(&message) < before_ms) {
+            let mut traffic = ClientTraffic::with_buffer(ClientTraffic::LARGE_BUFFER_BYTES);
+            traffic.published = self.traffic.published;
+            traffic.delivered = self.traffic.delivered;
+            let recent = self.traffic.messages().filter(|message| time_ms(message) >= before_ms);
+            Vec::from_iter(recent).into_iter().rev().for_each(|message| traffic.push(message));
+            // Adding leaves out the unused part of the buffer.
+            self.traffic = ClientTraffic::default();
+            self.traffic.add(&traffic);
+        }
+        Some(self)
     }
 
     /// Returns `true` if a later record only repeats events of this one.

@@ -9,6 +9,7 @@ use super::record::{ConnectSettings, HistoryEvent, RefusalCause};
 use super::*;
 use crate::context::tables::start_tenant_write;
 
+const DAY_MS: i64 = 86_400_000;
 const WRONG_PASSWORD: HistoryEventKind = Refused(RefusalCause::WrongPassword);
 
 struct Fixture {
@@ -22,7 +23,7 @@ impl Fixture {
     fn new() -> Self {
         let budget = MemoryAccount::new(MemoryBudget::new(400_000).into());
         Self {
-            history: ClientHistory::new(budget.into(), true),
+            history: ClientHistory::new(budget.into(), ClientHistoryOptions::default()),
             engine: Default::default(),
             now_ms: 0,
         }
@@ -42,10 +43,38 @@ impl Fixture {
         self.add(name, user, kind);
         self.submit(self.history.begin_write(&self.engine));
         self.history.end_write(true);
-        if let Some(log) = self.history.begin_compaction() {
-            self.submit(Some(self.history.compact(&self.engine, log)));
-            self.history.end_write(true);
+        self.compact(&[]);
+    }
+
+    /// Runs a compaction if one is due. Returns `true` if it has written anything.
+    fn compact(&self, online: &[&str]) -> bool {
+        let Some(compaction) = self.history.begin_compaction() else { return false };
+        let online = online.iter().map(|name| (*name).to_owned()).collect();
+        let ops = self.history.compact(&self.engine, compaction, &online);
+        let has_written = !ops.is_empty();
+        if has_written {
+            self.submit(Some(ops));
         }
+        self.history.end_write(true);
+        has_written
+    }
+
+    /// Sweeps on a later day until no log is due. Returns the number of rewritten logs.
+    fn sweep_on_day(&mut self, day: i64, online: &[&str]) -> usize {
+        self.now_ms = day * DAY_MS;
+        let mut rewritten = 0;
+        while self.history.plan_expiry(&self.engine, self.now_ms) {
+            rewritten += usize::from(self.compact(online));
+        }
+        rewritten
+    }
+
+    /// Returns the number of entries that the log of a name has for it.
+    fn stored_entries(&self, name: &str) -> usize {
+        let log = log_of(name);
+        let is_wanted = |other: &[u8]| other == name.as_bytes();
+        let entries = logs::read(&self.engine, log, logs::offsets(&self.engine, log), &is_wanted);
+        entries.expect("it is readable").len()
     }
 
     fn reconnect(&mut self, name: &str, ids: std::ops::Range<u32>, reason: DisconnectReason) {
@@ -262,7 +291,7 @@ fn other_program_with_same_name_does_not_hide_recent_refusal() {
 #[test]
 fn history_without_persistence_keeps_latest_clients_and_never_writes() {
     let mut fixture = Fixture::new();
-    fixture.history.is_persistent = false;
+    fixture.history.options.is_persistent = false;
     for index in 0..100 {
         fixture.add(&format!("pump-{index}"), "", HistoryEventKind::Rejected);
         assert!(!fixture.history.on_sweep());
@@ -273,4 +302,60 @@ fn history_without_persistence_keeps_latest_clients_and_never_writes() {
     assert_eq!(fixture.problems("pump-99"), [ClientProblem::Rejected]);
     assert!(fixture.record("pump-0").events.is_empty());
     assert_eq!(fixture.history.take_dropped().without_room, 0);
+}
+
+#[test]
+fn events_leave_their_log_at_the_age_limit_also_after_a_restart() {
+    let mut fixture = Fixture::new();
+    fixture.reconnect("gone", 0..1, DisconnectReason::Normal);
+    fixture.reconnect("pump", 0..1, DisconnectReason::Normal);
+    assert_eq!(fixture.sweep_on_day(29, &[]), 0);
+    fixture.store("pump", "fleet", Connected(1));
+
+    fixture.history = Fixture::new().history;
+    assert!(fixture.sweep_on_day(30, &[]) > 0);
+    assert_eq!(fixture.stored_entries("gone"), 0);
+    assert_eq!(
+        Vec::from_iter(fixture.record("pump").events.iter().map(|it| it.kind)),
+        [Connected(1)]
+    );
+}
+
+#[test]
+fn connected_client_keeps_only_its_connect_beyond_the_age_limit() {
+    let mut fixture = Fixture::new();
+    fixture.reconnect("pump", 0..1, DisconnectReason::Normal);
+    fixture.store("pump", "fleet", Connected(1));
+    let mut traffic = broker_api::ClientTraffic::with_buffer(64);
+    let direction = broker_api::MessageDirection::Published;
+    traffic.push(broker_api::MessageSummary { direction, at_secs: 1, bytes: 1, topic: b"ada" });
+    fixture.history.add("pump", ClientRecord { traffic, ..ClientRecord::default() });
+    fixture.store("pump", "fleet", Denied);
+
+    fixture.sweep_on_day(40, &["pump"]);
+    let record = fixture.record("pump");
+    assert_eq!((record.events.len(), record.traffic.messages().count()), (1, 0));
+    fixture.sweep_on_day(41, &[]);
+    assert_eq!(fixture.stored_entries("pump"), 0);
+}
+
+#[test]
+fn expiry_is_repeated_when_its_write_fails() {
+    let mut fixture = Fixture::new();
+    fixture.store("pump", "fleet", Connected(1));
+    assert!(fixture.history.plan_expiry(&fixture.engine, 30 * DAY_MS));
+    assert!(fixture.history.begin_compaction().is_some());
+    fixture.history.end_write(false);
+
+    assert_eq!(fixture.sweep_on_day(30, &[]), 1);
+}
+
+#[test]
+fn history_without_persistence_has_the_age_limit_too() {
+    let mut fixture = Fixture::new();
+    fixture.history.options.is_persistent = false;
+    fixture.add("pump", "fleet", Connected(1));
+
+    assert_eq!(fixture.sweep_on_day(30, &[]), 0);
+    assert_eq!(fixture.history.memory(), 0);
 }

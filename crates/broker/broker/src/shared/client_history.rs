@@ -3,11 +3,12 @@
 //! In a cluster, the tenant's home shard stores the history. Other shards send it their refused
 //! logins and their denials.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_api::ConnId;
 use security::{Identity, Permissions};
-use storage::{Op, WriteMode};
+use storage::{Engine, Op, WriteMode};
 
 use super::SharedState;
 use crate::auth::audit::AuditEvent;
@@ -16,7 +17,7 @@ use crate::auth::principal::Principal;
 use crate::client_history::record::{
     ClientRecord, HistoryEvent, HistoryEventKind, MissingGrant, TEXT_BYTES_MAX, shortened,
 };
-use crate::client_history::{ClientHistoryEvent, DroppedEvents};
+use crate::client_history::{ClientHistoryEvent, Compaction, DroppedEvents};
 use crate::context::metrics::add;
 use crate::event::EventKind;
 use crate::sharding::shards::message::Frame;
@@ -59,12 +60,16 @@ impl SharedState {
     }
 
     /// Does the work that is due once per second.
-    pub(crate) fn sweep_client_history(&self) {
+    pub(crate) fn sweep_client_history(&self, now_ms: i64) {
         self.client_history.renew_refusal_rate();
         if !self.shards.is_home() {
             self.forward_client_history();
-        } else if self.client_history.on_sweep() {
-            self.post(0, ClientHistoryEvent::Write);
+        } else {
+            let is_write_due = self.client_history.on_sweep();
+            let is_expiry_due = self.client_history.plan_expiry(&*self.engine, now_ms);
+            if is_write_due || is_expiry_due {
+                self.post(0, ClientHistoryEvent::Write);
+            }
         }
 
         let DroppedEvents { without_room, above_rate } = self.client_history.take_dropped();
@@ -99,8 +104,26 @@ impl SharedState {
         }
     }
 
+    /// Reads a log and returns the operations that replace its content. It blocks.
+    pub(crate) fn compact_client_history(
+        &self,
+        engine: &dyn Engine,
+        compaction: Compaction,
+    ) -> Vec<Op> {
+        let mut online = BTreeSet::new();
+        self.peers.each_client(self.shards.tenant(), |_, name| {
+            if compaction.covers(name) {
+                online.insert(name.to_owned());
+            }
+        });
+        self.client_history.compact(engine, compaction, &online)
+    }
+
     /// Submits the operations of a write or a compaction.
     pub(crate) fn submit_client_history(&self, ops: Vec<Op>) {
+        if ops.is_empty() {
+            return self.post(0, ClientHistoryEvent::Written { is_stored: true });
+        }
         self.submit(ops, WriteMode::Durable, 0, |result| {
             ClientHistoryEvent::Written { is_stored: result.is_ok() }.into()
         });

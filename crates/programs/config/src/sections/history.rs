@@ -13,6 +13,8 @@ section! {
         /// survive restarts and failovers. With `false`, they stay in memory, which spares flash
         /// storage.
         pub persist: bool = true,
+        /// Time for which the client history keeps an event, with its address and names.
+        pub client_max_age: ConfigDuration = ConfigDuration(broker::ClientHistoryOptions::default().max_age_ms),
         /// Time between two samples, from 100 ms to 10 minutes.
         pub interval: ConfigDuration = ConfigDuration(10_000),
         /// Maximum memory of the history, for each shard that the node leads. It is at most 5 % of

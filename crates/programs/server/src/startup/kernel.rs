@@ -233,7 +233,10 @@ fn options(
     let quota = config.quota.quota();
     let shared_subscriptions = config.clients.shared_subscriptions();
     let retained = config.clients.retained_limits();
-    let persists_client_history = config.history.enabled && config.history.persist;
+    let client_history = broker::ClientHistoryOptions {
+        is_persistent: config.history.enabled && config.history.persist,
+        max_age_ms: config.history.client_max_age.0,
+    };
     let max_delayed_bytes = config
         .limits
         .max_delayed_bytes
@@ -262,7 +265,7 @@ fn options(
             audit,
             quota,
             max_delayed_bytes,
-            persists_client_history,
+            client_history,
             shared_subscriptions,
             retained,
             tenant: Arc::default(),

@@ -117,7 +117,7 @@ fn options(settings: Settings) -> OptionsFactory {
         quota: Default::default(),
         retained: Default::default(),
         max_delayed_bytes: None,
-        persists_client_history: true,
+        client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: Default::default(),
         tenant: Arc::default(),

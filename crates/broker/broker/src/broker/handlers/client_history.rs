@@ -65,7 +65,10 @@ pub(crate) fn record_disconnect(cx: &RequestContext<'_>, conn: ConnId, report: C
 pub(crate) fn on_client_history_event(cx: &RequestContext<'_>, event: ClientHistoryEvent) {
     let history = &cx.shared.client_history;
     match event {
-        ClientHistoryEvent::Write => cx.shared.write_client_history(),
+        ClientHistoryEvent::Write => {
+            cx.shared.write_client_history();
+            start_compaction(cx);
+        }
         ClientHistoryEvent::Compacted(ops) => cx.shared.submit_client_history(ops),
         ClientHistoryEvent::Written { is_stored } => {
             history.end_write(is_stored);
@@ -73,14 +76,23 @@ pub(crate) fn on_client_history_event(cx: &RequestContext<'_>, event: ClientHist
                 return; // A sweep tries again.
             }
 
-            if let Some(log) = history.begin_compaction() {
-                let shared = cx.shared.clone();
-                cx.load(history.log_bytes_max(), move |engine, _| {
-                    ClientHistoryEvent::Compacted(shared.client_history.compact(engine, log))
-                });
-            } else if history.has_full_write() {
+            start_compaction(cx);
+            if history.has_full_write() {
                 cx.shared.write_client_history();
             }
         }
+    }
+}
+
+/// Starts a compaction if one is due and nothing else runs.
+fn start_compaction(cx: &RequestContext<'_>) {
+    let history = &cx.shared.client_history;
+    if cx.shared.resources.storage_error().is_none()
+        && let Some(compaction) = history.begin_compaction()
+    {
+        let shared = cx.shared.clone();
+        cx.load(history.log_bytes_max(), move |engine, _| {
+            ClientHistoryEvent::Compacted(shared.compact_client_history(engine, compaction))
+        });
     }
 }

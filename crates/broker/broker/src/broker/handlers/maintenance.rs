@@ -233,7 +233,7 @@ impl TenantState {
 
         cx.shared.audit.find_stream(&self.catalog);
         cx.shared.sweep_audit(cx.now.unix_ms);
-        cx.shared.sweep_client_history();
+        cx.shared.sweep_client_history(cx.now.unix_ms);
         cx.shared.batches.sweep();
         cx.shared.loader.sweep();
         for conn in cx.shared.authorizer.take_expired(cx.now.unix_ms) {

@@ -117,7 +117,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, TenantHa
         quota: broker::Quota::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
-        persists_client_history: true,
+        client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         tenant: Arc::default(),

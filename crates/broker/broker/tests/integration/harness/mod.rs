@@ -214,7 +214,7 @@ impl TestConfig {
             quota: self.quota,
             retained: self.retained,
             max_delayed_bytes: self.max_delayed_bytes,
-            persists_client_history: true,
+            client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: self.shares,
             tenant: Arc::default(),

@@ -140,7 +140,7 @@ impl Server {
             quota: config.quota,
             retained: config.retained,
             max_delayed_bytes: None,
-            persists_client_history: true,
+            client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: config.shares,
             tenant: Arc::default(),
