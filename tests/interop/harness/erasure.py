@@ -7,6 +7,7 @@ import pika
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from . import devices
 from .amqp import connect
 from .mqtt import Client
 from .stored_files import read_expanded
@@ -72,3 +73,22 @@ def write_and_delete(server):
     with Client(server.address("mqtt")) as client:
         for value in (payload("retained"), b""):
             client.publish("js/retained", value, qos=1, retain=True)
+
+
+# The audit log has the name of a deleted device, so the tests look for its topic, which compression cannot shorten.
+DEVICE_TOPIC = "Qz7Xw3Kj9Vb"
+
+
+def write_device(server, api):
+    """Lets the device `pump` leave a history."""
+    devices.create_user(api)
+    device = devices.connect(server.address("mqtt"), "pump")
+    devices.finish(device, devices.publish(f"plant/{DEVICE_TOPIC}") + devices.DISCONNECT)
+
+
+def has_device(directory):
+    """Returns whether a file has the device's topic, or None if a file has been replaced meanwhile."""
+    with contextlib.suppress(FileNotFoundError):
+        files = [path for path in directory.rglob("*") if not path.is_dir() and path.suffix != ".reserve"]
+        return any(DEVICE_TOPIC.encode() in read_expanded(path) for path in files)
+    return None

@@ -54,6 +54,23 @@ def test_device_page_survives_restart(admin, tmp_path):
     assert [item["name"] for item in admin.all("clients", limit=1)] == ["panel", "pump"]
 
 
+def test_deleted_device_stays_deleted_and_is_audited(admin, tmp_path):
+    devices.create_user(admin)
+    for name in ("pump", "valve"):
+        devices.finish(devices.connect(admin.server.address("mqtt"), name), devices.DISCONNECT)
+    admin.server.stop()
+    admin.server.start()
+    assert Api(admin.server, USER, PASSWORD).request("DELETE", "clients/pump")[0] == 403
+
+    ctl = Ctl(tmp_path, admin.server)
+    ctl.run("login", "admin", "--password-stdin", text=ADMIN_PASSWORD)
+    ctl.run("client", "delete", "pump", "--yes")
+    wait_until(lambda: "delete the history of client" in json.dumps(admin.get("audit")), "the deletion is audited")
+    admin.server.kill_and_restart()
+    assert [item["name"] for item in admin.all("clients")] == ["valve"]
+    assert admin.request("DELETE", "clients/pump")[0] == 404
+
+
 def test_problems_stay_in_their_tenant_and_need_permission(admin):
     assert admin.request("PUT", "tenants/acme")[0] == 200
     devices.create_user(admin, tenant="acme")

@@ -3,7 +3,7 @@
 import pytest
 
 from harness.api import Api
-from harness.erasure import KEPT, payloads_in, write_and_delete, write_topic
+from harness.erasure import KEPT, has_device, payloads_in, write_and_delete, write_device, write_topic
 from harness.populated import uses_other_engine
 from harness.s3 import to_toml
 from harness.tier import Writer, check_kafka, create_stream
@@ -77,3 +77,18 @@ def test_deleted_tenant_leaves_the_disk(configured):
     wait_until(lambda: payloads_in(server.directory / "data") == {"order"}, "the message is stored")
     assert api.request("DELETE", "tenants/acme")[0] < 300
     wait_until(lambda: payloads_in(server.directory / "data") == set(), "the message is erased", 30)
+
+
+@pytest.mark.parametrize("cause", ["deletion", "age"])
+def test_history_of_a_device_leaves_the_disk(configured, cause):
+    max_age = "5s" if cause == "age" else "30d"
+    server = configured(to_toml({"storage.erase_within": "1s", "history.client_max_age": max_age}))
+    assert Api(server).request("POST", "setup", {"user": "admin", "password": "admin-password"})[0] < 300
+    api = Api(server, "admin", "admin-password")
+    write_device(server, api)
+
+    wait_until(lambda: has_device(server.directory / "data"), "the history is stored")
+    if cause == "deletion":
+        assert api.request("DELETE", "clients/pump")[0] == 204
+    wait_until(lambda: api.all("clients") == [], "the history is gone", 20, 0.3)
+    wait_until(lambda: has_device(server.directory / "data") is False, "the history is erased", 30, 0.3)

@@ -24,7 +24,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use model::budget::MemoryAccount;
 use storage::{Engine, LogId, Op, ReadError};
@@ -32,6 +33,7 @@ use storage::{Engine, LogId, Op, ReadError};
 use self::logs::Entry;
 use self::record::{ClientRecord, Presence};
 use crate::context::reserved_logs::CLIENT_HISTORY;
+use crate::context::tables::{OpenError, start_tenant_write};
 
 /// The percentage of the memory budget for the waiting records, and its upper bound in bytes.
 const WAITING_PERCENT: u64 = 2;
@@ -59,6 +61,22 @@ const REFUSAL_BURST_BYTES: usize = 256 << 10;
 const REFUSAL_BYTES_PER_SWEEP: usize = 512;
 /// The number of times that the logs are searched for expired events within the age limit.
 const EXPIRY_STEPS: i64 = 30;
+/// The time for which a deletion waits for a running write or compaction.
+const DELETION_WAIT: Duration = Duration::from_secs(10);
+
+/// The reason why a client was not deleted from the history.
+#[derive(Debug, thiserror::Error)]
+pub enum DeleteClientError {
+    /// An earlier write has not ended in time.
+    #[error("an earlier write has not ended")]
+    Busy,
+    /// The log of the client is unreadable.
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    /// The log could not be replaced.
+    #[error(transparent)]
+    Write(#[from] OpenError),
+}
 
 /// The settings of the client history.
 #[derive(Clone, Copy, Debug)]
@@ -161,6 +179,8 @@ struct State {
     refusal_debts: [usize; ADDRESS_GROUPS],
     dropped: DroppedEvents,
     expiry: Expiry,
+    /// A deletion has the next turn.
+    is_deletion_waiting: bool,
 }
 
 /// The numbers of events that the history has not accepted.
@@ -175,7 +195,7 @@ pub(crate) struct DroppedEvents {
 impl State {
     /// Returns `true` if a write or a compaction can begin.
     fn can_begin(&self) -> bool {
-        matches!(self.activity, Activity::Idle)
+        matches!(self.activity, Activity::Idle) && !self.is_deletion_waiting
     }
 
     /// Changes or removes the waiting records of one log.
@@ -279,7 +299,9 @@ fn group_of(address: Option<IpAddr>) -> usize {
 #[derive(Debug)]
 pub(crate) struct ClientHistory {
     state: Mutex<State>,
-    /// Lets one query at a time hold a log in memory.
+    /// Wakes a deletion when the activity has ended.
+    idle: Condvar,
+    /// Lets one query or deletion at a time hold a log in memory.
     query: Mutex<()>,
     budget: Arc<MemoryAccount>,
     options: ClientHistoryOptions,
@@ -287,7 +309,13 @@ pub(crate) struct ClientHistory {
 
 impl ClientHistory {
     pub(crate) fn new(budget: Arc<MemoryAccount>, options: ClientHistoryOptions) -> Self {
-        Self { state: Mutex::default(), query: Mutex::default(), budget, options }
+        Self {
+            state: Mutex::default(),
+            idle: Condvar::new(),
+            query: Mutex::default(),
+            budget,
+            options,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -413,6 +441,7 @@ impl ClientHistory {
     /// Ends a write or a compaction. The records of a failed write wait for the next one.
     pub(crate) fn end_write(&self, is_stored: bool) {
         let state = &mut *self.lock();
+        self.idle.notify_one();
         match std::mem::take(&mut state.activity) {
             Activity::Writing(writes) if !is_stored => {
                 let entries = writes.into_values().flat_map(|write| write.entries).collect();
@@ -511,6 +540,55 @@ impl ClientHistory {
         let compacted = entries.iter().map(Entry::size).sum();
         self.lock().sizes.insert(log, LogSize { compacted, appended: 0 });
         logs::append_ops(log, entries).chain([Op::Trim { log, first }]).collect()
+    }
+
+    /// Removes a name, and blocks until that is durable. Returns `false` if it had no record.
+    pub(crate) fn delete(
+        &self,
+        engine: &dyn Engine,
+        name: &str,
+    ) -> Result<bool, DeleteClientError> {
+        let _only_query = self.query.lock().unwrap_or_else(PoisonError::into_inner);
+        let log = log_of(name);
+
+        // A write or a compaction that is running could store the name again.
+        let mut state = self.lock();
+        state.is_deletion_waiting = true;
+        let is_busy = |state: &mut State| !matches!(state.activity, Activity::Idle);
+        let waited = self.idle.wait_timeout_while(state, DELETION_WAIT, is_busy);
+        let (mut state, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        state.is_deletion_waiting = false;
+        if wait.timed_out() {
+            return Err(DeleteClientError::Busy);
+        }
+
+        state.activity = Activity::Compacting(log);
+        let waiting = state.waiting.remove(name);
+        state.waiting_bytes -= waiting.as_ref().map_or(0, |record| name.len() + record.memory());
+        drop(state);
+
+        let was_stored = self.delete_stored(engine, log, name);
+        self.end_write(was_stored.is_ok());
+        Ok(was_stored? || waiting.is_some())
+    }
+
+    /// Replaces a log by one without a name. Returns `false` if it has no entry for that name.
+    fn delete_stored(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        name: &str,
+    ) -> Result<bool, DeleteClientError> {
+        let offsets = logs::offsets(engine, log);
+        let entries = logs::read(engine, log, offsets.clone(), &|_| true)?;
+        if entries.iter().all(|entry| entry.name() != name.as_bytes()) {
+            return Ok(false);
+        }
+
+        let keep_others = |other: &str, record| (other != name).then_some(record);
+        let entries = logs::compact(entries, self.log_bytes_max(), &keep_others)?;
+        start_tenant_write(engine, self.replace_ops(log, &entries, offsets.end)).wait()?;
+        Ok(true)
     }
 
     /// Returns the record of a name. It blocks.

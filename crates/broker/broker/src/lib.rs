@@ -96,11 +96,11 @@ pub use broker::admin::tenant::TenantMeters;
 pub use broker::admin::usage::{ConsumerLoad, ConsumerLoads, RecordBytes};
 pub use broker::handle::TenantHandle;
 pub use broker::options::{DefaultStream, TenantOptions};
-pub use client_history::ClientHistoryOptions;
 pub use client_history::problems::ClientProblem;
 pub use client_history::record::{
     ClientRecord, ConnectSettings, HistoryEvent, HistoryEventKind, RefusalCause, WillSummary,
 };
+pub use client_history::{ClientHistoryOptions, DeleteClientError};
 pub use context::metrics::{BrokerStats, StatEntry};
 pub use context::reserved_logs::RESERVED_LOGS;
 pub use context::sink::ConnectionSink;

@@ -7,7 +7,6 @@ use super::problems::ClientProblem;
 use super::record::HistoryEventKind::{self, Connected, Denied, Disconnected, Refused};
 use super::record::{ConnectSettings, HistoryEvent, RefusalCause};
 use super::*;
-use crate::context::tables::start_tenant_write;
 
 const DAY_MS: i64 = 86_400_000;
 const WRONG_PASSWORD: HistoryEventKind = Refused(RefusalCause::WrongPassword);
@@ -358,4 +357,37 @@ fn history_without_persistence_has_the_age_limit_too() {
 
     assert_eq!(fixture.sweep_on_day(30, &[]), 0);
     assert_eq!(fixture.history.memory(), 0);
+}
+
+#[test]
+fn deleted_name_leaves_its_log_and_the_waiting_records() {
+    let mut fixture = Fixture::new();
+    let mut names = (0..).map(|number| format!("valve-{number}"));
+    let neighbor =
+        names.find(|name| log_of(name) == log_of("pump")).expect("the search is endless");
+    fixture.store(&neighbor, "fleet", Connected(1));
+    fixture.store("pump", "fleet", Connected(2));
+    fixture.add("pump", "fleet", Denied);
+
+    let delete = || fixture.history.delete(&fixture.engine, "pump").expect("the engine works");
+    assert_eq!([delete(), delete()], [true, false]);
+    assert_eq!((fixture.stored_entries("pump"), fixture.history.memory()), (0, 0));
+    assert_eq!(fixture.record(&neighbor).events.len(), 1);
+}
+
+#[test]
+fn deletion_waits_for_a_running_write_of_its_name() {
+    let mut fixture = Fixture::new();
+    fixture.add("pump", "fleet", Connected(1));
+    let ops = fixture.history.begin_write(&fixture.engine);
+
+    std::thread::scope(|scope| {
+        let deletion = scope.spawn(|| fixture.history.delete(&fixture.engine, "pump"));
+        while !fixture.history.lock().is_deletion_waiting && !deletion.is_finished() {
+            std::thread::yield_now();
+        }
+        fixture.submit(ops);
+        fixture.history.end_write(true);
+    });
+    assert_eq!(fixture.stored_entries("pump"), 0);
 }

@@ -1,4 +1,4 @@
-//! The queries of the admin API about clients by name. They block, and check no permission.
+//! The operations of the admin API on clients by name. They block, and check no permission.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use storage::ReadError;
 
 use crate::auth::permissions::{has_grant_for, parse_permission};
 use crate::broker::TenantBroker;
+use crate::client_history::DeleteClientError;
 use crate::client_history::record::{
     ClientRecord, HistoryEvent, HistoryEventKind, MissingGrant, shortened,
 };
@@ -24,6 +25,15 @@ impl TenantBroker {
         let record = self.shared.client_history.find(&*self.shared.engine, &name)?;
         let search = GrantSearch::new(self);
         Ok(record.map(|record| search.mark_granted(&name, record)))
+    }
+
+    /// Deletes the history of a client durably. Returns `false` if it has none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the history cannot be read or written. The call can be repeated.
+    pub fn delete_client_record(&self, name: &str) -> Result<bool, DeleteClientError> {
+        self.shared.client_history.delete(&*self.shared.engine, &shortened(name))
     }
 
     /// Passes the history of each wanted name to `visit`, in no particular order.

@@ -24,7 +24,7 @@ const AREA: &str = "connections";
 /// Maximum number of connections, and of subscriptions, that are shown for one client.
 const SHOWN_MAX: usize = 100;
 
-define_routes!(list, problems, show);
+define_routes!(list, problems, show, remove);
 
 /// Lists the clients that have connected or have tried to, ordered by name. `match` applies to the
 /// name.
@@ -172,6 +172,23 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Client
         messages: can_see_topics(&cx).then(|| messages(&traffic)),
         events: events(&record, was_online),
     }))
+}
+
+/// Deletes the history of a client. Its connections and its session stay, and a later event starts a new
+/// history.
+#[route(delete, "/clients/{name}", AnsweredBy::Home, description = "The history was deleted.")]
+async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
+    cx.require_alter(AREA)?;
+    cx.audit(broker::AuditKind::Change, format!("delete the history of client {name:?}"));
+    run_blocking(cx, move |cx| match cx.broker().delete_client_record(&name) {
+        Ok(true) => Ok(StatusCode::NO_CONTENT),
+        Ok(false) => Err(HttpError::not_found("client", &name)),
+        Err(error) => {
+            let text = format!("failed to delete the history of client {name:?}: {error}");
+            Err(HttpError::new(Code::Unavailable, text).hint("check the disk, and try again"))
+        }
+    })
+    .await
 }
 
 /// A topic can be a secret, such as an inbox, and otherwise only a trace reveals it. The users of a

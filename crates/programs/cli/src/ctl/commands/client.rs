@@ -22,6 +22,11 @@ pub(crate) enum ClientCommand {
         /// The client id, or the name of the connection.
         name: String,
     },
+    /// Delete the history of a client. Its session stays.
+    Delete {
+        /// The client id, or the name of the connection.
+        name: String,
+    },
 }
 
 const CLIENTS: &[Column] = &[
@@ -57,6 +62,10 @@ impl ClientCommand {
                 cx.list_formatted(&resource, part, CLIENTS, name_problems)
             }
             Self::Show { name } => show(cx, name),
+            Self::Delete { name } => cx.delete(
+                &Resource::new(["clients", name]),
+                &format!("the history of client {name}"),
+            ),
         }
     }
 }
