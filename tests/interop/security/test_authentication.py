@@ -1,6 +1,8 @@
 """Authentication: the initial administrator, and success and failure in each protocol."""
 
 import asyncio
+import contextlib
+import http.client
 import secrets
 import stat
 
@@ -15,6 +17,7 @@ from harness import amqp, kafka, mqtt
 from harness.api import Api
 from harness.config import render
 from harness.server import Server, run_cli
+from harness.servers import start_server
 from harness.waiting import TIMEOUT
 
 NEVER = '[security]\nanonymous = "never"\n'
@@ -79,6 +82,18 @@ def test_startup_fails_when_authentication_is_required_without_users(tmp_path):
     error = startup_error(tmp_path, more=NEVER)
     assert "robust-server init" in error and 'security.anonymous = "loopback"' in error, error
     assert "allow_remote_without_authentication" not in error, error
+
+
+def test_trial_mode_refuses_the_metrics_under_a_public_host_name(tmp_path):
+    def status(path, host):
+        with contextlib.closing(http.client.HTTPConnection(*server.address("http"))) as connection:
+            connection.request("GET", path, headers={"Host": host})
+            return connection.getresponse().status
+
+    allowed = "[security]\nallow_remote_without_authentication = true\n"
+    with contextlib.closing(start_server(tmp_path, more=allowed)) as server:
+        for path in ("/metrics", "/varz"):
+            assert [status(path, host) for host in ("broker:8088", "rebound.example:8088")] == [200, 401]
 
 
 def test_remote_listener_requires_authentication_or_explicit_opt_out(tmp_path):

@@ -771,12 +771,17 @@ fn is_public_name(host: &str) -> bool {
     !is_private && name.parse::<std::net::Ipv4Addr>().is_err()
 }
 
-/// Returns `true` if a protocol client in the place of this caller would have to log in.
+/// Returns `true` if a protocol client in the place of this caller would have to log in, or if the
+/// request can come from a web page through DNS rebinding.
 pub(super) fn needs_credentials(node: &crate::NodeServices, parts: &Parts) -> bool {
     let peer = parts.extensions.get::<ConnectInfo<Peer>>();
     let is_required =
         if is_local_request(parts) { node.local_auth_required } else { node.remote_auth_required };
-    is_required || peer.is_some_and(|peer| !peer.login_methods.allows(LoginMethod::Anonymous))
+    let can_be_rebound =
+        header(&parts.headers, &header::HOST).map_or(true, |host| host.is_some_and(is_public_name));
+    is_required
+        || can_be_rebound
+        || peer.is_some_and(|peer| !peer.login_methods.allows(LoginMethod::Anonymous))
 }
 
 /// Returns `true` if both the peer and the `Host` header are local. The second check prevents DNS
