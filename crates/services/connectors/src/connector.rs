@@ -36,6 +36,7 @@ impl Connector {
         definition: Definition,
         creator: Option<Creator>,
     ) -> Arc<Self> {
+        definition.charge_input(context);
         let status = initial_status(&definition);
         let monitor =
             TaskMonitor::new(context, "connector", status, &definition.state_name, creator);

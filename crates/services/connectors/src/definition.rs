@@ -7,11 +7,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::subject::Subject;
-use service::AllowedHosts;
 use service::task::{Destination, FilterSet, Input, Start, SubjectTemplate, TaskError};
+use service::{AllowedHosts, ServiceContext};
 use ureq::http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::{BodyTemplate, Table, TlsSettings};
+use crate::{BodyTemplate, InputAccount, Table, TlsSettings};
 
 /// The settings of a connector.
 #[derive(Debug)]
@@ -48,6 +48,14 @@ impl Definition {
             | Kind::KafkaSource { .. }
             | Kind::TopicCopies { .. }
             | Kind::AmqpSource { .. } => None,
+        }
+    }
+
+    /// Charges the input of the remote systems to the tenant from now on.
+    pub(crate) fn charge_input(&self, context: &ServiceContext) {
+        self.remote.input.assign(context, &self.tenant);
+        if let Kind::TopicCopies { registry: Some(registry), .. } = &self.kind {
+            registry.input.assign(context, &self.tenant);
         }
     }
 
@@ -229,6 +237,8 @@ pub struct Remote {
     /// The only hosts to which a connector may connect if it was created at run time. They can change
     /// while it runs.
     pub allowed_hosts: Option<tokio::sync::watch::Receiver<AllowedHosts>>,
+    /// The account for the memory of what the remote system sends.
+    pub input: InputAccount,
 }
 
 impl Remote {

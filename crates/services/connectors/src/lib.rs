@@ -1,6 +1,7 @@
 //! Connectors: sinks that send records to other systems, and sources that receive them (ADR 63).
 //!
 //! ```text
+//! input       the memory of what a remote system sends
 //! definition  the settings of a connector
 //! tls         certificates for outgoing connections
 //! transport   outgoing connections
@@ -26,6 +27,7 @@ mod connector;
 mod connector_client;
 mod definition;
 mod hops;
+mod input;
 mod kafka;
 mod mqtt;
 mod schemas;
@@ -43,6 +45,7 @@ mod webhook;
 pub use self::kafka::{CopyCommand, CopyCommands, CopyError, TopicCopies};
 pub use connector::Connector;
 pub use definition::{Definition, Kind, Login, Mechanism, Remote, WebhookFormat, WebhookHeaders};
+pub use input::InputAccount;
 pub use schemas::{LocalRegistry, RegistryReply, copy_schemas};
 pub use table::{BodyTemplate, COLUMNS_MAX, Column, ColumnType, Files, Table, Target, Upsert};
 pub use tls::TlsSettings;

@@ -11,6 +11,7 @@ use service::task::TaskError;
 use ureq::http::{Method, StatusCode};
 
 use crate::Remote;
+use crate::input::InputCharge;
 use crate::table::http::Endpoint;
 
 /// Maximum size of all remote schemas in bytes.
@@ -107,7 +108,10 @@ async fn read<T: DeserializeOwned>(remote: &Endpoint<'_>, target: &str) -> Resul
 }
 
 /// Returns all versions in the order of their ids, in which a schema follows those that it refers to.
-async fn read_versions(remote: &Endpoint<'_>) -> Result<Vec<Version>, TaskError> {
+async fn read_versions(
+    remote: &Endpoint<'_>,
+    charge: &mut InputCharge,
+) -> Result<Vec<Version>, TaskError> {
     let mut versions = Vec::new();
     let mut bytes = 0;
     for subject in read::<Vec<String>>(remote, "/subjects?deleted=true").await? {
@@ -122,6 +126,7 @@ async fn read_versions(remote: &Endpoint<'_>) -> Result<Vec<Version>, TaskError>
             if bytes > SCHEMAS_BYTES_MAX {
                 return Err(remote.error("read the schemas", "they exceed 32 MiB"));
             }
+            charge.set(bytes).map_err(|error| remote.error("read the schemas", error))?;
             let is_deleted = !active.contains(&number);
             versions.push(Version { subject: subject.clone(), number, id, is_deleted, body });
         }
@@ -138,8 +143,9 @@ async fn read_versions(remote: &Endpoint<'_>) -> Result<Vec<Version>, TaskError>
 ///
 /// Fails if a registry refuses a request, or if an id or a version has another schema here.
 pub async fn copy_schemas(remote: &Remote, local: &dyn LocalRegistry) -> Result<(), TaskError> {
+    let mut charge = remote.input.charge();
     let remote = &Endpoint::new(remote);
-    let versions = read_versions(remote).await?;
+    let versions = read_versions(remote, &mut charge).await?;
     for version in &versions {
         version.import(local).await.map_err(|error| version.failed(&error))?;
     }

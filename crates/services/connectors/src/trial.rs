@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use admin_api::{ConnectorTestResult, PipelineOutput};
 use serde_json::{Map, Value};
-use service::LocalClient;
 use service::task::{
     InputRecord, PayloadDecoder, Reason, SubjectTemplate, TaskError, check_destination,
 };
+use service::{LocalClient, ServiceContext};
 
 use crate::sink::{Outgoing, Rejections};
 use crate::source::NO_QUEUE;
@@ -44,12 +44,14 @@ const WEBHOOK_REQUEST: &str = "The receiver has accepted a connection but got no
 /// `system` is a privileged client. `exists` is `true` if a connector with this name can already have
 /// delivered the samples.
 pub async fn test(
+    context: &ServiceContext,
     definition: &Definition,
     system: &LocalClient,
     client: &LocalClient,
     samples: Vec<InputRecord>,
     exists: bool,
 ) -> ConnectorTestResult {
+    definition.charge_input(context);
     let mut decoder = PayloadDecoder::default();
     let mut local = Box::pin(check_local(definition, system, client)).await;
     if let Some(input) = definition.input() {

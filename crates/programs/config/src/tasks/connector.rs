@@ -277,6 +277,7 @@ fn registry(table: &Connector) -> Result<Remote, ConfigError> {
         client_id: None,
         timeout: Duration::from_millis(keys.timeout.0),
         allowed_hosts: None,
+        input: connectors::InputAccount::default(),
     })
 }
 
@@ -356,6 +357,7 @@ fn remote(table: &Connector) -> Result<(System, Remote), ConfigError> {
         client_id: (!keys.client_id.is_empty()).then(|| keys.client_id.clone()),
         timeout: Duration::from_millis(keys.timeout.0),
         allowed_hosts: None,
+        input: connectors::InputAccount::default(),
     };
     Ok((system, remote))
 }

@@ -9,10 +9,11 @@ use amqp_codec::{
 };
 use bytes::{Bytes, BytesMut};
 use service::task::TaskError;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Remote;
+use crate::input::InputBuffer;
 use crate::transport::{Stream, open_stream};
 
 /// The channel for the methods of the connection itself.
@@ -45,12 +46,11 @@ pub(super) enum Received {
 struct PartialDelivery {
     deliver: basic::Deliver,
     header: Option<ContentHeader>,
-    body: BytesMut,
 }
 
 impl PartialDelivery {
-    fn is_complete(&self) -> bool {
-        self.header.as_ref().is_some_and(|header| self.body.len() as u64 >= header.body_size)
+    fn is_complete(&self, body_bytes: usize) -> bool {
+        self.header.as_ref().is_some_and(|header| body_bytes as u64 >= header.body_size)
     }
 }
 
@@ -59,9 +59,11 @@ pub(super) struct Client {
     /// The URL, for errors.
     remote: String,
     pub(super) frame_max: u32,
-    input: BytesMut,
+    input: InputBuffer,
     output: BytesMut,
     partial: Option<PartialDelivery>,
+    /// The body frames of `partial`.
+    body: InputBuffer,
     next_heartbeat: Instant,
     silent_intervals: u32,
 }
@@ -76,7 +78,8 @@ impl Client {
                 .map_err(|error| TaskError::failed(format!("connect to {remote}"), error))?,
             remote: remote.to_string(),
             frame_max: FRAME_MAX,
-            input: BytesMut::new(),
+            input: remote.input.buffer(READ_BYTES),
+            body: remote.input.buffer(0),
             output: BytesMut::from(&protocol_header::HEADER[..]),
             partial: None,
             next_heartbeat: Instant::now() + HEARTBEAT_INTERVAL,
@@ -175,8 +178,7 @@ impl Client {
             }
 
             self.flush().await?;
-            self.input.reserve(READ_BYTES);
-            match timeout_at(self.next_heartbeat, self.stream.read_buf(&mut self.input)).await {
+            match timeout_at(self.next_heartbeat, self.input.read_from(&mut self.stream)).await {
                 Ok(Ok(0)) => return Err(self.lost("it closed the socket")),
                 Ok(Ok(_)) => self.silent_intervals = 0,
                 Ok(Err(error)) => return Err(self.lost(error)),
@@ -190,7 +192,7 @@ impl Client {
     pub(super) fn try_next(&mut self) -> Result<Option<Received>, TaskError> {
         let limits = Limits { frame_max: FRAME_MAX };
         while let Some(frame) =
-            decode(&mut self.input, &limits).map_err(|error| self.lost(error))?
+            decode(&mut self.input.bytes, &limits).map_err(|error| self.lost(error))?
         {
             match (frame, &mut self.partial) {
                 (Frame::Heartbeat, _) => {}
@@ -206,20 +208,25 @@ impl Client {
                     partial.header = Some(header);
                 }
                 (Frame::Body { payload, .. }, Some(partial)) if partial.header.is_some() => {
-                    partial.body.extend_from_slice(&payload);
+                    self.body.append(&payload).map_err(|error| self.lost(error))?;
                 }
                 (Frame::Method { .. } | Frame::Header { .. } | Frame::Body { .. }, _) => {
                     return Err(self.lost("it sent an unexpected frame"));
                 }
             }
 
-            let complete = self.partial.take_if(|partial| partial.is_complete());
-            if let Some(PartialDelivery { deliver, header: Some(header), body }) = complete {
+            let complete =
+                self.partial.take_if(|partial| partial.is_complete(self.body.bytes.len()));
+            if let Some(PartialDelivery { deliver, header: Some(header) }) = complete {
                 // The copy does not keep the read buffer alive.
                 let properties = Bytes::copy_from_slice(header.properties.as_bytes());
                 let properties = Properties::checked(properties)
                     .map_err(|_| self.lost("it sent invalid properties"))?;
-                return Ok(Some(Received::Delivery(deliver, properties, body.freeze())));
+                return Ok(Some(Received::Delivery(
+                    deliver,
+                    properties,
+                    self.body.take().freeze(),
+                )));
             }
         }
         Ok(None)
@@ -239,7 +246,7 @@ impl Client {
         let basic::Method::Deliver(deliver) = method else {
             return Ok(Some(Received::Basic(method)));
         };
-        self.partial = Some(PartialDelivery { deliver, header: None, body: BytesMut::new() });
+        self.partial = Some(PartialDelivery { deliver, header: None });
         Ok(None)
     }
 }

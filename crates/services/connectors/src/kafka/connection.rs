@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kafka_codec::messages::api_versions_response::ApiVersion;
 use kafka_codec::messages::{ApiVersionsRequest, SaslAuthenticateRequest, SaslHandshakeRequest};
 use kafka_codec::wire::{Reader, Writer};
@@ -13,7 +13,7 @@ use kafka_codec::{
 };
 use rsasl::prelude::{Mechname, SASLClient, SASLConfig};
 use service::task::TaskError;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 
 use super::RESPONSE_BYTES_MAX;
 use crate::transport::{Stream, open_stream};
@@ -21,6 +21,8 @@ use crate::{Login, Mechanism, Remote};
 
 const LIMITS: Limits = Limits { frame_bytes: RESPONSE_BYTES_MAX, element_bytes: 16 << 20 };
 const READ_BYTES: usize = 64 << 10;
+/// Maximum number of APIs that a broker can list. A connection keeps the list, and Kafka has about 90.
+const APIS_MAX: usize = 1_000;
 /// Maximum number of SCRAM iterations that a broker can ask for.
 const SCRAM_ITERATIONS_MAX: u64 = 1_000_000;
 /// The first version of SaslHandshake after which SaslAuthenticate carries the exchange (KIP-152).
@@ -57,6 +59,10 @@ impl<'a> Connection<'a> {
 
         // Every broker supports version 0 of ApiVersions.
         connection.versions = connection.call(&ApiVersionsRequest::default(), 0).await?.api_keys;
+        if connection.versions.len() > APIS_MAX {
+            return Err(connection.failed(format_args!("it lists more than {APIS_MAX} APIs")));
+        }
+
         if let Some(login) = &remote.login {
             Box::pin(connection.authenticate(login)).await?;
         }
@@ -102,14 +108,13 @@ impl<'a> Connection<'a> {
     async fn exchange(&mut self, request: &[u8]) -> Result<Bytes, TaskError> {
         self.stream.write_all(request).await.map_err(|error| self.failed(error))?;
         self.stream.flush().await.map_err(|error| self.failed(error))?;
-        let mut input = BytesMut::new();
+        let mut input = self.remote.input.buffer(READ_BYTES);
         loop {
-            let response = frame::decode(&mut input, &LIMITS);
+            let response = frame::decode(&mut input.bytes, &LIMITS);
             if let Some(response) = response.map_err(|error| self.failed(error))? {
                 return Ok(response);
             }
-            input.reserve(READ_BYTES);
-            if self.stream.read_buf(&mut input).await.map_err(|error| self.failed(error))? == 0 {
+            if input.read_from(&mut self.stream).await.map_err(|error| self.failed(error))? == 0 {
                 return Err(self.failed("it closed the connection"));
             }
         }

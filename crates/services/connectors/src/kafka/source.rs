@@ -615,6 +615,9 @@ impl<'a> KafkaSource<'a> {
 
         let mut batch = Vec::new();
         let mut first_advanced = None;
+        // A small compressed response can expand to the whole budget. The caller charges the batch later.
+        let mut charge = self.remote.input.charge();
+        let whole_budget = budget;
         for result in results {
             let index = usize::try_from(result.partition_index).unwrap_or(usize::MAX);
             let leader = &mut self.leaders[0];
@@ -636,6 +639,9 @@ impl<'a> KafkaSource<'a> {
                     Ok(records) => records,
                     Err(error) => return Err(leader.invalid_batch(index, cursor.offset, error)),
                 };
+                charge
+                    .set(whole_budget - budget)
+                    .map_err(|error| leader.connection.failed(error))?;
                 batch.extend(records.into_iter().map(|record| (index, record)));
             }
             if self.cursors[index].offset != offset_before {

@@ -10,10 +10,11 @@ use mqtt_codec::{
     RetainHandling, Subscribe, Subscription, SubscriptionOptions, Version, decode,
 };
 use service::task::TaskError;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Remote;
+use crate::input::InputBuffer;
 use crate::transport::{Stream, open_stream};
 
 const KEEP_ALIVE_SECONDS: u16 = 30;
@@ -59,7 +60,7 @@ pub(super) struct Client<'a> {
     /// `true` if the broker has reported a failure that is not the fault of a message.
     pub(super) is_unavailable: bool,
     stream: Box<dyn Stream>,
-    input: BytesMut,
+    input: InputBuffer,
     output: BytesMut,
     pinged_at: Instant,
     unanswered_pings: u32,
@@ -127,7 +128,7 @@ impl<'a> Client<'a> {
             granted: Properties::default(),
             is_unavailable: false,
             stream,
-            input: BytesMut::new(),
+            input: remote.input.buffer(READ_BYTES),
             output: BytesMut::new(),
             pinged_at: Instant::now(),
             unanswered_pings: 0,
@@ -191,8 +192,7 @@ impl<'a> Client<'a> {
     /// Writes the buffered packets and reads some bytes. This method is cancel safe.
     async fn exchange(&mut self) -> Result<(), TaskError> {
         self.flush().await?;
-        self.input.reserve(READ_BYTES);
-        if self.stream.read_buf(&mut self.input).await.map_err(|error| self.lost(error))? == 0 {
+        if self.input.read_from(&mut self.stream).await.map_err(|error| self.lost(error))? == 0 {
             return Err(self.lost("it closed the socket"));
         }
         self.silent_pings = 0;
@@ -239,18 +239,18 @@ impl<'a> Client<'a> {
     fn try_next(&mut self) -> Result<Option<Packet>, TaskError> {
         // Decode a PUBACK with the code "Packet too large" by hand. Mosquitto sends it, but MQTT 5
         // and the codec forbid it.
-        if let [PUBACK, length @ 3..=0x7f, high, low, PACKET_TOO_LARGE, ..] = self.input[..]
-            && self.input.len() >= 2 + usize::from(length)
+        if let [PUBACK, length @ 3..=0x7f, high, low, PACKET_TOO_LARGE, ..] = self.input.bytes[..]
+            && self.input.bytes.len() >= 2 + usize::from(length)
             && let Some(id) = PacketId::new(u16::from_be_bytes([high, low]))
         {
-            self.input.advance(2 + usize::from(length));
+            self.input.bytes.advance(2 + usize::from(length));
             return Ok(Some(Packet::PubAck(Ack::new(id, ReasonCode::PacketTooLarge))));
         }
 
         let packet_bytes_max = PACKET_BYTES_MAX;
         let user_properties_max = u16::MAX;
         let limits = Limits { packet_bytes_max, user_properties_max, ..Limits::default() };
-        let packet = decode(&mut self.input, self.version, &limits);
+        let packet = decode(&mut self.input.bytes, self.version, &limits);
         let packet = packet.map_err(|error| self.lost(error))?;
 
         if let Some(Packet::Disconnect(disconnect)) = &packet {

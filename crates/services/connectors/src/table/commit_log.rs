@@ -11,17 +11,24 @@
 
 use std::sync::Arc;
 
-use futures_util::{TryFutureExt as _, TryStreamExt as _};
+use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt as _, PutMode};
 use serde::{Deserialize, Serialize};
 use service::now_ms;
 use service::task::{ReadPosition, TaskError};
 
+use crate::input::InputCharge;
 use crate::sink::FENCED;
 
 /// The number of commits that stay. A listing is not atomic, and must not miss all of them.
 const COMMITS_KEPT: u64 = 8;
+/// Maximum size of a commit, and maximum number of commits and staged files. The owner of the bucket can
+/// store anything there.
+const COMMIT_BYTES_MAX: u64 = 8 << 20;
+const OBJECTS_MAX: usize = 4_096;
+/// The memory of a commit and its parsed form, for each byte of its text.
+const COMMIT_MEMORY_PER_BYTE: usize = 16;
 
 /// The content of a file and its directory.
 #[derive(Debug)]
@@ -55,6 +62,7 @@ impl CommitLog {
         store: Arc<dyn ObjectStore>,
         url: String,
         id: String,
+        mut charge: InputCharge,
     ) -> Result<(Self, Option<ReadPosition>), TaskError> {
         let mut log = Self { store, url, id, commits: 0, writer: 0 };
         log.commits = last_commit(&log.list().await?);
@@ -64,7 +72,16 @@ impl CommitLog {
         }
 
         let path = log.commit_path(log.commits);
-        let content = async { log.store.get(&path).await?.bytes().await }.await;
+        let object = log.store.get(&path).await;
+        let object = object.map_err(|error| log.failed("read the position", &error))?;
+        if object.meta.size > COMMIT_BYTES_MAX {
+            let cause = format!("{path} is larger than {COMMIT_BYTES_MAX} bytes; delete it");
+            return Err(TaskError::failed(format!("read the position in {}", log.url), cause));
+        }
+        let charged = charge.set(object.meta.size as usize * COMMIT_MEMORY_PER_BYTE);
+        charged.map_err(|error| log.failed("read the position", &error))?;
+
+        let content = object.bytes().await;
         let content = content.map_err(|error| log.failed("read the position", &error))?;
         let commit = serde_json::from_slice::<Commit>(&content);
         let commit = commit.map_err(|error| log.failed("read the position", &error))?;
@@ -152,8 +169,15 @@ impl CommitLog {
     /// Returns the commits and the staged files, each with its number.
     async fn list(&self) -> Result<Vec<(u64, Path)>, TaskError> {
         let directory = Path::from(format!("_robustmq/{}", self.id));
-        let objects = self.store.list(Some(&directory)).try_collect::<Vec<_>>().await;
+        let objects =
+            self.store.list(Some(&directory)).take(OBJECTS_MAX + 1).try_collect::<Vec<_>>().await;
         let objects = objects.map_err(|error| self.failed("list the commits", &error))?;
+        if objects.len() > OBJECTS_MAX {
+            let cause =
+                format!("{directory} has more than {OBJECTS_MAX} objects; delete the foreign ones");
+            return Err(TaskError::failed(format!("list the commits in {}", self.url), cause));
+        }
+
         let numbered = objects.into_iter().filter_map(|object| {
             let number = object.location.filename()?.split(['.', '-']).next()?.parse().ok()?;
             Some((number, object.location))
@@ -198,9 +222,27 @@ mod tests {
         vec![File { directory: "data".to_owned(), content: vec![content] }]
     }
 
+    async fn open(store: &Arc<InMemory>) -> Result<(CommitLog, Option<ReadPosition>), TaskError> {
+        let charge = crate::InputAccount::default().charge();
+        CommitLog::open(store.clone(), String::new(), "id".to_owned(), charge).await
+    }
+
+    #[tokio::test]
+    async fn open_refuses_a_huge_commit_and_too_many_objects() {
+        let store = Arc::new(InMemory::new());
+        let path = |number: usize| Path::from(format!("_robustmq/id/{number:020}.json"));
+        store.put(&path(1), vec![b' '; COMMIT_BYTES_MAX as usize + 1].into()).await.unwrap();
+        assert!(open(&store).await.unwrap_err().0.contains("is larger than"));
+
+        for number in 0..=OBJECTS_MAX {
+            store.put(&path(number), Vec::new().into()).await.unwrap();
+        }
+        assert!(open(&store).await.unwrap_err().0.contains("has more than"));
+    }
+
     /// Opens the log and makes the first commit of a writer.
     async fn take_over(store: &Arc<InMemory>) -> (CommitLog, Option<ReadPosition>) {
-        let opened = CommitLog::open(store.clone(), String::new(), "id".to_owned()).await;
+        let opened = open(store).await;
         let (mut log, stored) = opened.unwrap();
         log.append(&stored.clone().unwrap_or(position(0)), Vec::new()).await.unwrap();
         (log, stored)

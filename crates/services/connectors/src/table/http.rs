@@ -1,7 +1,7 @@
 //! Requests to the HTTP interface of a database or a schema registry.
 
 use std::fmt::Display;
-use std::io::Read as _;
+use std::io::{self, Read as _};
 
 use bytes::Bytes;
 use service::task::TaskError;
@@ -63,6 +63,7 @@ impl<'a> Endpoint<'a> {
             request = request.header("authorization", authorization);
         }
 
+        let mut text = remote.input.buffer(0);
         let exchange = tokio::task::spawn_blocking(move || {
             let mut response = match body {
                 Some(body) => {
@@ -71,9 +72,8 @@ impl<'a> Endpoint<'a> {
                 }
                 None => agent.run(request.body(())?)?,
             };
-            let mut text = Vec::new();
-            response.body_mut().as_reader().take(RESPONSE_BYTES_MAX).read_to_end(&mut text)?;
-            let body = String::from_utf8_lossy(&text).into_owned();
+            io::copy(&mut response.body_mut().as_reader().take(RESPONSE_BYTES_MAX), &mut text)?;
+            let body = String::from_utf8_lossy(&text.bytes).into_owned();
             Ok::<_, ureq::Error>(Response { status: response.status(), body })
         });
 

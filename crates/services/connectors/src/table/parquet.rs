@@ -77,7 +77,8 @@ impl<'a> ParquetSink<'a> {
     ) -> Result<(Self, Option<ReadPosition>), TaskError> {
         let schema = Arc::new(define_files(&mut mapper)?);
         let store = open_store(remote, settings).await?;
-        let (log, stored) = CommitLog::open(store, remote.to_string(), id).await?;
+        let (log, stored) =
+            CommitLog::open(store, remote.to_string(), id, remote.input.charge()).await?;
         let days = BTreeMap::new();
         Ok((Self { settings, log, mapper, schema, days, bytes: 0, due_at: None, memory }, stored))
     }
@@ -171,7 +172,8 @@ fn missing_directories(directory: Option<&Path>) -> Vec<PathBuf> {
 /// Lists the commits, and creates and deletes an empty file in the way of a commit.
 async fn try_write(remote: &Remote, settings: &Files) -> Result<(), TaskError> {
     let store = open_store(remote, settings).await?;
-    CommitLog::open(store.clone(), remote.to_string(), "test".to_owned()).await?;
+    CommitLog::open(store.clone(), remote.to_string(), "test".to_owned(), remote.input.charge())
+        .await?;
 
     let path = format!("_robustmq-test-{}", now_ms()).into();
     let written = async {

@@ -254,3 +254,12 @@ fn source_fails_when_its_remote_queue_is_deleted() {
     Broker::accept_source().send(1, basic::Cancel::default());
     assert_fails(&connector, "has deleted the queue q");
 }
+
+#[test]
+fn large_delivery_fails_the_connection_at_the_quota() {
+    let local = Local::new(&[]);
+    local.memory().set_quota(2 << 20);
+    let connector = local.start(source(None));
+    Broker::accept_source().deliver(&[(1, &"x".repeat(3 << 20))]);
+    assert_fails(&connector, "its input needs");
+}

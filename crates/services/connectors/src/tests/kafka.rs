@@ -10,7 +10,7 @@ use super::local::{
     Local, NOTHING, SECOND, assert_fails, assert_mentions, definition, header, input, probe,
     record, sent, stop, template,
 };
-use super::network::UNREACHABLE;
+use super::network::{Peer, UNREACHABLE};
 use crate::{Definition, Kind, Mechanism};
 
 pub(super) fn sink() -> Definition {
@@ -237,4 +237,16 @@ fn source_notices_another_history_while_it_is_connected() {
         jump(SECOND);
         assert_eq!(local.payloads("in")[2..], *values, "{case}");
     }
+}
+
+#[test]
+fn incomplete_response_fails_the_connection_at_the_quota() {
+    let local = Local::new(&[]);
+    local.memory().set_quota(2 << 20);
+    let connector = local.start(sink());
+
+    let mut broker = Peer::accept();
+    broker.send(&(30_u32 << 20).to_be_bytes());
+    broker.repeat(&vec![0; 1 << 20], 3);
+    assert_fails(&connector, "its input needs");
 }

@@ -78,6 +78,7 @@ pub(super) fn definition(scheme: &str, kind: Kind) -> Definition {
             client_id: None,
             timeout: 5 * SECOND,
             allowed_hosts: None,
+            input: crate::InputAccount::default(),
         },
         dead_letter: subject("dead/a"),
         batch_size: 100,
@@ -145,6 +146,15 @@ impl Local {
         }
         local.publish(payloads);
         local
+    }
+
+    pub(super) fn memory(&self) -> Arc<model::budget::MemoryAccount> {
+        self.server.context().broker("").unwrap().memory_account().clone()
+    }
+
+    /// Returns the bytes that are charged for services.
+    pub(super) fn charged(&self) -> u64 {
+        self.memory().usage_of(model::budget::MemoryClass::Services)
     }
 
     pub(super) fn crash_and_restart(self) -> Self {
@@ -243,7 +253,14 @@ impl Local {
         samples: Vec<InputRecord>,
     ) -> ConnectorTestResult {
         let exists = false;
-        block_on(crate::test(definition, &self.client, &self.client, samples, exists))
+        block_on(crate::test(
+            &self.server.context(),
+            definition,
+            &self.client,
+            &self.client,
+            samples,
+            exists,
+        ))
     }
 
     /// Tests a new connector with these payloads on `out/a`.

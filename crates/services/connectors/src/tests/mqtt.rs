@@ -465,3 +465,19 @@ fn idle_source_with_3_1_1_does_not_ask_for_the_retained_messages_again() {
     broker.peer.send(&[0x90, 3, 0, 1, 1]);
     assert_eq!(stay_idle(&mut broker), []);
 }
+
+#[test]
+fn incomplete_packet_is_charged_and_fails_the_connection_at_the_quota() {
+    let local = Local::new(&[]);
+    local.memory().set_quota(8 << 20);
+    let connector = local.start(source());
+    let mut broker = Broker::accept();
+    // This PUBLISH has 16 MiB.
+    broker.peer.send(b"\x30\x80\x80\x80\x08");
+
+    broker.peer.repeat(&vec![0; 1 << 20], 2);
+    assert!(local.charged() >= 2 << 20);
+    broker.peer.repeat(&vec![0; 1 << 20], 6);
+    assert_fails(&connector, "memory quota is exhausted");
+    assert_eq!(local.charged(), 0);
+}

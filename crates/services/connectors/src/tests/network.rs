@@ -86,6 +86,16 @@ impl Peer {
         run_until_idle();
     }
 
+    /// Sends a part until `count` have been sent, or until the connector closes the connection.
+    pub(super) fn repeat(&mut self, part: &[u8], count: usize) {
+        for _ in 0..count {
+            if self.stream.write_all(part).now_or_never().unwrap().is_err() {
+                return;
+            }
+            run_until_idle();
+        }
+    }
+
     /// Returns the bytes that have arrived and were not consumed.
     pub(super) fn input(&mut self) -> &mut BytesMut {
         while let Some(Ok(1..)) = self.stream.read_buf(&mut self.input).now_or_never() {}

@@ -240,6 +240,8 @@ async fn test(
     cx.audit(broker::AuditKind::Change, format!("test {key} at {}", definition.remote));
     let system = rules::system_client(&cx)?;
     let client = own_client.as_deref().unwrap_or(cx.client());
-    let tested = connectors::test(&definition, &system, client, samples, running.is_some());
+    let context = &cx.services()?.running.context;
+    let tested =
+        connectors::test(context, &definition, &system, client, samples, running.is_some());
     Ok(Json(Box::pin(tested).await))
 }
