@@ -13,6 +13,7 @@ mod mqtt;
 pub(crate) mod network;
 mod parquet;
 mod postgres;
+mod postgres_limits;
 mod postgres_server;
 mod rows;
 mod schemas;

@@ -8,13 +8,15 @@
 //! current batch, to which `undo` returns. `accepted` follows the last accepted rows, and a refused
 //! insert returns to it.
 
+mod responses;
+
 use std::error::Error as _;
 use std::fmt::Write as _;
 use std::io;
 use std::pin::pin;
 
 use bytes::Bytes;
-use futures_util::SinkExt as _;
+use futures_util::{FutureExt as _, SinkExt as _};
 use serde_json::Value as Json;
 use service::task::{ReadPosition, Rejection, TaskError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,6 +26,7 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{Kind, ToSql, Type};
 use tokio_postgres::{Client, Config, Error, NoTls};
 
+use self::responses::Responses;
 use super::cell::{Cell, ColumnType, rfc3339};
 use super::lines::{self, Answer, Insert, TYPES_CHANGED, escape};
 use super::mapper::{Mapper, Row};
@@ -71,6 +74,7 @@ pub(super) struct PostgresSink<'a> {
 struct Database<'a> {
     remote: &'a Remote,
     client: Client,
+    responses: Responses,
     /// The task that serves the socket. It ends when this is dropped.
     connection: JoinSet<Result<(), Error>>,
     /// The configured name of the table.
@@ -97,7 +101,9 @@ impl<'a> PostgresSink<'a> {
         upsert: Option<&'a Upsert>,
         mut mapper: Mapper,
     ) -> Result<Self, TaskError> {
-        let (client, connection) = remote.within_timeout(Box::pin(log_in(remote))).await?;
+        let responses = Responses::new(remote.input.charge());
+        let (client, connection) =
+            remote.within_timeout(Box::pin(log_in(remote, &responses))).await?;
         // The schema includes its dot, so that it can precede the name of any table.
         let (schema, name) = match table.split_once('.') {
             Some((schema, name)) => (quote(schema) + ".", quote(name)),
@@ -112,7 +118,8 @@ impl<'a> PostgresSink<'a> {
         // needs their defaults.
         let mut fillable = None;
         if mapper.has_wildcard() || upsert.is_some() {
-            let names = fillable_columns(remote, &client, table).await?;
+            responses.keep_next();
+            let names = fillable_columns(remote, &client, &responses, table).await?;
             mapper = mapper.expand(&Vec::from_iter(names.keys().cloned()))?;
             fillable = Some(names);
         }
@@ -126,6 +133,7 @@ impl<'a> PostgresSink<'a> {
         let mut database = Database {
             remote,
             client,
+            responses,
             connection,
             table,
             select,
@@ -230,8 +238,7 @@ impl Database<'_> {
         operation: &str,
         requests: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, TaskError> {
-        let failed = |error| database_error(self.remote, operation, &describe(&error));
-        self.remote.within_timeout(async { requests.await.map_err(failed) }).await
+        run(self.remote, &self.responses, operation, requests).await
     }
 
     /// Creates a table unless it exists. `IF NOT EXISTS` alone would always need the permission for that.
@@ -354,8 +361,13 @@ impl Sink for PostgresSink<'_> {
         // Rows are formatted for the columns that the table had when the connection was opened.
         let mut have_columns_changed = database.column_types().await? != *types;
         if let Some(names) = fillable {
-            let current =
-                fillable_columns(database.remote, &database.client, database.table).await?;
+            let current = fillable_columns(
+                database.remote,
+                &database.client,
+                &database.responses,
+                database.table,
+            )
+            .await?;
             have_columns_changed |= current != *names;
         }
         if have_columns_changed {
@@ -418,10 +430,25 @@ impl ExactlyOnce for PostgresSink<'_> {
     }
 }
 
+/// Runs requests within the timeout and the limits on their responses. `operation` completes "failed to".
+async fn run<T>(
+    remote: &Remote,
+    responses: &Responses,
+    operation: &str,
+    requests: impl Future<Output = Result<T, Error>>,
+) -> Result<T, TaskError> {
+    let result = remote.within_timeout(requests.map(Ok)).await?;
+    let refusal = responses.end_operation();
+    result.map_err(|error| {
+        database_error(remote, operation, &refusal.unwrap_or_else(|| describe(&error)))
+    })
+}
+
 /// Returns the columns of a table except computed ones and generated identifiers.
 async fn fillable_columns(
     remote: &Remote,
     client: &Client,
+    responses: &Responses,
     table: &str,
 ) -> Result<Fillable, TaskError> {
     let query = "SELECT attname::text, pg_get_expr(adbin, adrelid) FROM pg_attribute \
@@ -431,16 +458,17 @@ async fn fillable_columns(
                  AND COALESCE(pg_get_expr(adbin, adrelid), '') !~ 'nextval|uuid'";
 
     let quoted = Vec::from_iter(table.splitn(2, '.').map(quote)).join(".");
-    let failed =
-        |error: Error| database_error(remote, &format!("open table {table}"), &describe(&error));
-    let read = async { client.query_typed(query, &[(&quoted, Type::TEXT)]).await.map_err(failed) };
-    let rows = remote.within_timeout(read).await?;
-    rows.iter()
-        .map(|row| Ok((row.try_get(0).map_err(failed)?, row.try_get(1).map_err(failed)?)))
-        .collect()
+    let read = async {
+        let rows = client.query_typed(query, &[(&quoted, Type::TEXT)]).await?;
+        rows.iter().map(|row| Ok((row.try_get(0)?, row.try_get(1)?))).collect()
+    };
+    run(remote, responses, &format!("open table {table}"), read).await
 }
 
-async fn log_in(remote: &Remote) -> Result<(Client, JoinSet<Result<(), Error>>), TaskError> {
+async fn log_in(
+    remote: &Remote,
+    responses: &Responses,
+) -> Result<(Client, JoinSet<Result<(), Error>>), TaskError> {
     let failed = |cause: String| TaskError::failed(format!("connect to {remote}"), cause);
     let stream = open_stream(remote).await.map_err(|error| failed(error.to_string()))?;
     let mut config = Config::new();
@@ -449,7 +477,7 @@ async fn log_in(remote: &Remote) -> Result<(Client, JoinSet<Result<(), Error>>),
     if let Some(login) = &remote.login {
         config.user(&login.user).password(&login.password);
     }
-    let connected = config.connect_raw(stream, NoTls).await;
+    let connected = config.connect_raw(responses.check(stream), NoTls).await;
     let (client, socket) = connected.map_err(|error| failed(describe(&error)))?;
     let mut connection = JoinSet::new();
     connection.spawn(socket);
