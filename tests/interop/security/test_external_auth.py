@@ -639,6 +639,18 @@ def test_ldap_over_tls_uses_configured_ca(ldap_server, authority, tmp_path, star
         assert_rejected(server, "ada", "tr0ub4dor", UNAVAILABLE)
 
 
+def test_ldap_server_that_announces_a_huge_message_is_disconnected(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as hostile, ThreadPoolExecutor(1) as other:
+        hostile.settimeout(TIMEOUT)
+        more = f'[ldap]\nurl = "ldap://127.0.0.1:{hostile.getsockname()[1]}"\n{TEMPLATE}'
+        with running(tmp_path, more) as server:
+            login = other.submit(assert_rejected, server, "ada", "x", UNAVAILABLE)
+            with hostile.accept()[0] as connection:
+                connection.sendall(b"\x30\x84\x7f\xff\xff\xff")
+                login.result(TIMEOUT)
+            wait_until(lambda: "the responses have more than" in server.log(), "the limit is logged")
+
+
 def test_hanging_ldap_server_does_not_block_other_logins(tmp_path):
     file = tmp_path / "passwords"
     file.write_text(mosquitto_line("ada", "tr0ub4dor"))

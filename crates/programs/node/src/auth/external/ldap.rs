@@ -1,17 +1,21 @@
 //! Authenticates clients with an LDAP bind. The user's DN comes from a template or a search, and
 //! the user's groups are mapped to roles.
 
+mod transport;
+
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use client_tls::CaCertificates;
 use ldap3::{
-    Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, SearchOptions, dn_escape,
-    ldap_escape,
+    Ldap, LdapConnAsync, LdapConnSettings, LdapError, Scope, SearchEntry, SearchOptions, StdStream,
+    dn_escape, ldap_escape,
 };
 use rustls::ClientConfig;
 use rustls::crypto::aws_lc_rs::default_provider;
+use url::Url;
 
+use self::transport::{Encryption, Server};
 use super::group_roles::GroupRoles;
 use super::{AuthConfigError, BackendResult, ExternalUser};
 use config::LdapConfig;
@@ -33,8 +37,7 @@ pub(super) struct LdapAuthenticator {
     config: LdapConfig,
     group_roles: GroupRoles,
     bind_password: String,
-    /// The TLS configuration, if a CA file replaces the system's certificates.
-    tls: Option<Arc<ClientConfig>>,
+    server: Server,
 }
 
 impl LdapAuthenticator {
@@ -43,9 +46,7 @@ impl LdapAuthenticator {
         if keys.url.is_empty() {
             return Ok(None);
         }
-        if !(keys.url.starts_with("ldap://") || keys.url.starts_with("ldaps://")) {
-            return Err(AuthConfigError::new("ldap.url", "expected ldap://host or ldaps://host"));
-        }
+        let server = server(keys)?;
         if keys.user_dn.is_empty() == keys.search_base.is_empty() {
             let message = "set exactly one of ldap.user_dn (such as \
                  uid={user},ou=people,dc=example,dc=org) and ldap.search_base";
@@ -57,8 +58,7 @@ impl LdapAuthenticator {
         let password =
             password.map_err(|reason| AuthConfigError::new("ldap.bind_password", &reason))?;
         let bind_password = String::from_utf8_lossy(&password.unwrap_or_default()).into_owned();
-        let tls = if keys.ca_file.is_empty() { None } else { Some(tls_config(&keys.ca_file)?) };
-        Ok(Some(Self { config: keys.clone(), group_roles, bind_password, tls }))
+        Ok(Some(Self { config: keys.clone(), group_roles, bind_password, server }))
     }
 
     /// Verifies a password, and blocks the thread until the deadline at most.
@@ -77,8 +77,7 @@ impl LdapAuthenticator {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let Ok(runtime) = runtime else { return BackendResult::Unavailable };
         let timeout = until.saturating_duration_since(Instant::now());
-        let lookup =
-            async { tokio::time::timeout(timeout, self.log_in(&user, password, timeout)).await };
+        let lookup = async { tokio::time::timeout(timeout, self.log_in(&user, password)).await };
         let result = match runtime.block_on(lookup) {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => {
@@ -97,13 +96,8 @@ impl LdapAuthenticator {
     }
 
     /// Binds as the user, and looks up the roles.
-    async fn log_in(
-        &self,
-        user: &str,
-        password: &str,
-        timeout: Duration,
-    ) -> Result<BackendResult, LdapError> {
-        let mut ldap = self.connect(timeout).await?;
+    async fn log_in(&self, user: &str, password: &str) -> Result<BackendResult, LdapError> {
+        let mut ldap = self.connect().await?;
         let Some(dn) = self.user_dn(&mut ldap, user).await? else {
             return Ok(BackendResult::Unknown);
         };
@@ -125,14 +119,11 @@ impl LdapAuthenticator {
         }))
     }
 
-    async fn connect(&self, timeout: Duration) -> Result<Ldap, LdapError> {
-        let mut settings =
-            LdapConnSettings::new().set_conn_timeout(timeout).set_starttls(self.config.start_tls);
-        if let Some(tls) = &self.tls {
-            settings = settings.set_config(tls.clone());
-        }
-
-        let (connection, ldap) = LdapConnAsync::with_settings(settings, &self.config.url).await?;
+    async fn connect(&self) -> Result<Ldap, LdapError> {
+        let socket = StdStream::Unix(self.server.connect().await?);
+        let settings = LdapConnSettings::new().set_std_stream(socket);
+        // The scheme selects a Unix socket, and the library ignores the rest.
+        let (connection, ldap) = LdapConnAsync::with_settings(settings, "ldapi://relay").await?;
         tokio::spawn(async move {
             if let Err(error) = connection.drive().await {
                 tracing::debug!(%error, "LDAP connection closed");
@@ -190,7 +181,21 @@ fn limited(ldap: &mut Ldap) -> &mut Ldap {
     ldap.with_search_options(SearchOptions::new().sizelimit(ENTRIES_MAX))
 }
 
-/// Builds a TLS configuration that trusts the certificates of a CA file.
+fn server(keys: &LdapConfig) -> Result<Server, AuthConfigError> {
+    let invalid = || AuthConfigError::new("ldap.url", "expected ldap://host or ldaps://host");
+    let url = Url::parse(&keys.url).map_err(|_| invalid())?;
+    let host = url.host_str().ok_or_else(invalid)?.trim_matches(['[', ']']).to_owned();
+
+    let (default_port, encryption) = match url.scheme() {
+        "ldaps" => (636, Encryption::Immediate(tls_config(&keys.ca_file)?)),
+        "ldap" if keys.start_tls => (389, Encryption::StartTls(tls_config(&keys.ca_file)?)),
+        "ldap" => (389, Encryption::None),
+        _ => return Err(invalid()),
+    };
+    Ok(Server { host, port: url.port().unwrap_or(default_port), encryption })
+}
+
+/// Builds a TLS configuration that trusts the certificates of a CA file, or else those of the system.
 fn tls_config(path: &str) -> Result<Arc<ClientConfig>, AuthConfigError> {
     let config = CaCertificates::load(path).and_then(|roots| roots.rustls(default_provider()));
     let config = config.map_err(|reason| AuthConfigError::new("ldap.ca_file", &reason))?;
