@@ -250,6 +250,15 @@ def test_events_tail_streams_messages_and_counts_drops(robustmq):
         assert shown + dropped == 500 and dropped > 400
 
 
+def test_events_socket_stops_reading_a_flood_of_pings(robustmq):
+    pings = (b"\x89\xfd\0\0\0\0" + b"a" * 125) * 8000
+    url = f"ws://{HOST}:{robustmq.ports['http']}/api/v1/events"
+    with websocket.create_connection(url, suppress_origin=True).sock as peer, pytest.raises(TimeoutError):
+        peer.settimeout(2)
+        for _ in range(48):
+            peer.sendall(pings)
+
+
 def test_events_stream_metrics_and_connections(robustmq):
     with events(robustmq, "metrics=true&connections=true") as frames:
         assert next(frames)["values"]["connections"] >= 0

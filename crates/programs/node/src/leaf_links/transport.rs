@@ -29,6 +29,11 @@ use config::{RemoteConfig, RemoteUrl};
 const GREETING_BYTES_MAX: usize = 64 * 1024;
 /// The number of bytes that are relayed at a time.
 const READ_BYTES: usize = 16 * 1024;
+/// Maximum size of a WebSocket message or frame from the hub.
+const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// Maximum size of the unsent WebSocket frames. The library adds a pong for each ping, even if the hub
+/// reads nothing.
+const UNSENT_BYTES_MAX: usize = 1 << 20;
 
 /// A hub that has answered.
 pub(super) struct Reached {
@@ -175,7 +180,11 @@ async fn relayed(
 
     let relay = if url.is_websocket {
         let target = format!("{}/leafnode", url.text.trim_end_matches('/'));
-        let config = WebSocketConfig::default().read_buffer_size(READ_BYTES);
+        let config = WebSocketConfig::default()
+            .read_buffer_size(READ_BYTES)
+            .max_frame_size(Some(MESSAGE_BYTES_MAX))
+            .max_message_size(Some(MESSAGE_BYTES_MAX))
+            .max_write_buffer_size(UNSENT_BYTES_MAX);
         let upgraded = Box::pin(client_async_with_config(target, stream, Some(config))).await;
         let (websocket, _) =
             upgraded.map_err(|error| format!("the WebSocket handshake failed: {error}"))?;

@@ -32,6 +32,10 @@ const PAYLOAD_MAX: usize = 64 * 1024;
 /// Maximum size of a frame from the client, which is not expected to send data.
 const FRAME_MAX: usize = 4096;
 
+/// Maximum number of messages that are read from the client in a second. The library buffers a pong for
+/// each ping, even if the client reads nothing, until our own next message waits for the socket.
+const RECEIVED_MAX: u32 = 16;
+
 /// The WebSocket subprotocol, for clients that offer one.
 const PROTOCOL: &str = "robustmq.events";
 
@@ -134,6 +138,7 @@ impl EventStream {
         let mut second = tokio::time::interval(Duration::from_secs(1));
         second.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut seconds = 0_u64;
+        let mut received_in_second = 0;
         loop {
             let frames: Vec<Event> = tokio::select! {
                 event = self.cx.next() => match self.on_event(event) {
@@ -142,6 +147,7 @@ impl EventStream {
                 },
                 _ = second.tick() => {
                     seconds += 1;
+                    received_in_second = 0;
                     if seconds.is_multiple_of(PING_EVERY)
                         && socket.send(Message::Ping(Bytes::new())).await.is_err()
                     {
@@ -152,9 +158,12 @@ impl EventStream {
                         None => break,
                     }
                 }
-                received = socket.recv() => match received {
+                received = socket.recv(), if received_in_second < RECEIVED_MAX => match received {
                     Some(Ok(Message::Close(_)) | Err(_)) | None => break,
-                    Some(Ok(_)) => continue,
+                    Some(Ok(_)) => {
+                        received_in_second += 1;
+                        continue;
+                    }
                 },
             };
 
