@@ -2,7 +2,7 @@
 //!
 //! Threads start on demand and end when they are idle, so a server that reads only from memory has
 //! none. The queue has no limit of its own, because each caller limits its tasks. A thread that
-//! waits for the object store leaves the pool, so that it does not delay local reads.
+//! waits for the object store or for memory leaves the pool, so that it does not delay other reads.
 //!
 //! A task wakes the thread that became idle last. If the threads took turns, a light load would keep
 //! all threads of the largest burst alive, each with several MiB in its allocator heap.
@@ -13,9 +13,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use storage::{LoadTask, Metric};
+use storage::{LoadTask, Metric, ReaderThread};
 
 /// The maximum number of threads.
 const THREADS_MAX: usize = 16;
@@ -97,19 +97,25 @@ impl ReaderPool {
         let has_left = Rc::new(Cell::new(false));
         let wakeup = Arc::new(Condvar::new());
         while let Some(task) = self.next_task(&wakeup) {
-            // If the task starts to wait for the object store, this thread leaves the pool, so that
-            // another thread can take its place.
+            // If the task starts to wait for the object store or for memory, this thread leaves the
+            // pool, so that another thread can take its place.
             let pool = self.clone();
             let has_left_in_task = has_left.clone();
-            let leave_pool = move || has_left_in_task.set(pool.leave());
-            let task = || storage::on_remote_wait(leave_pool, task);
+            let leave_pool = move || {
+                if !has_left_in_task.get() {
+                    has_left_in_task.set(pool.clone().leave());
+                }
+            };
+            let thread =
+                ReaderThread { now: Instant::now, leave_pool: Rc::new(leave_pool.clone()) };
+            let task = || thread.run(|| storage::on_remote_wait(leave_pool, task));
             // The requester would wait forever, so a panic ends the process, as on an I/O worker.
             if catch_unwind(AssertUnwindSafe(task)).is_err() {
                 tracing::error!("reader thread panicked; aborting the server");
                 std::process::abort();
             }
 
-            // A thread that has left the pool to wait for the object store joins it again.
+            // A thread that has left the pool to wait joins it again.
             if has_left.take() {
                 let mut state = self.lock();
                 if state.threads >= THREADS_MAX {
@@ -166,7 +172,6 @@ model::opaque_debug!(ReaderPool);
 #[cfg(test)]
 mod tests {
     use std::sync::{Barrier, RwLock, mpsc};
-    use std::time::Instant;
 
     use super::*;
 

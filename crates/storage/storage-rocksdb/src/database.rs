@@ -214,17 +214,24 @@ impl Database {
 impl FetchBatch<BatchLocation> for Database {
     /// Returns the bytes of a batch. A thread that must not block reads only the caches.
     fn fetch(&self, location: &BatchLocation) -> Result<Bytes, FetchError> {
-        let key = match location {
+        let (key, length) = match location {
             BatchLocation::Memory(bytes) => return Ok(bytes.clone()),
-            BatchLocation::Stored(stored) => stored.key,
+            BatchLocation::Stored(stored) => (stored.key, stored.length as usize),
         };
+
+        // Only a reader thread can wait until a large batch has room.
+        if length > storage::LARGE_BATCH_BYTES && !storage::may_block() {
+            return Err(ReadError::NotResident.into());
+        }
+        let reserved = storage::reserve(length, storage::ReadSource::Disk);
+        let mut reservation = reserved.map_err(|_| ReadError::NotResident)?;
 
         let mut options = ReadOptions::default();
         if !storage::may_block() {
             options.set_read_tier(ReadTier::BlockCache);
         }
         let error = match self.db.get_pinned_cf_opt(self.batches(), key, &options) {
-            Ok(Some(bytes)) => return Ok(Bytes::copy_from_slice(&bytes)),
+            Ok(Some(bytes)) => return Ok(reservation.attach(Bytes::copy_from_slice(&bytes))),
             Ok(None) => ReadError::Unreadable("RocksDB does not have the batch".into()),
             Err(error) if error.kind() == ErrorKind::Incomplete => ReadError::NotResident,
             Err(error) => ReadError::Unreadable(error.into_string()),

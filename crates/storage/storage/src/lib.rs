@@ -32,6 +32,7 @@ mod measure;
 pub mod memory;
 mod namespace;
 pub mod ranges;
+mod read_memory;
 mod record_memory;
 pub mod removal_watch;
 mod removals;
@@ -59,6 +60,10 @@ pub use log_part::{EvictedRecords, LogPart, PartRequest};
 pub use measure::measure;
 pub use namespace::{
     BOOKMARKS_TABLE, ROWS as TENANT_ROWS_TABLE, bookmarks_of_log, row_in_tenant, tenant_of_log,
+};
+pub use read_memory::{
+    LARGE_BATCH_BYTES, ReadAccount, ReadCharge, ReadMemory, ReadScope, ReadSource, ReaderThread,
+    Reservation, ReserveError, reserve,
 };
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use renamed::{LogAliases, RenamingEngine};

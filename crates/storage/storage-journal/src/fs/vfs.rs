@@ -138,6 +138,23 @@ pub trait VfsFile: Debug + Send + Sync {
         Err(io::ErrorKind::WouldBlock.into())
     }
 
+    /// Reads up to `length` bytes into a new buffer, or fewer at the end of the file.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error.
+    fn read_to_vec(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
+        let mut buffer = vec![0; length];
+        let read = read_full(self, &mut buffer, position)?;
+        buffer.truncate(read);
+        Ok(buffer)
+    }
+
+    /// Returns the place from which a read on the current thread would get its bytes.
+    fn source(&self) -> storage::ReadSource {
+        storage::ReadSource::Disk
+    }
+
     /// Writes a prefix of `bytes` and returns its length. See [`write_all`].
     ///
     /// # Errors
@@ -277,7 +294,11 @@ pub(crate) fn read_damaged(file: &dyn VfsFile, position: u64, length: u64) -> io
 /// # Errors
 ///
 /// Returns the first I/O error.
-pub fn read_full(file: &dyn VfsFile, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+pub fn read_full(
+    file: &(impl VfsFile + ?Sized),
+    buffer: &mut [u8],
+    position: u64,
+) -> io::Result<usize> {
     let mut done = 0;
     while let Some(rest) = buffer.get_mut(done..).filter(|rest| !rest.is_empty()) {
         match file.pread(rest, position + done as u64) {
@@ -299,10 +320,25 @@ pub(crate) fn read_bytes(file: &dyn VfsFile, position: u64, length: usize) -> io
         return if is_whole { Ok(cached.into()) } else { Err(io::ErrorKind::WouldBlock.into()) };
     }
 
-    let mut buffer = vec![0; length];
-    let read = read_full(file, &mut buffer, position)?;
-    buffer.truncate(read);
-    Ok(buffer.into())
+    Ok(file.read_to_vec(position, length)?.into())
+}
+
+/// Reserves `bytes` of memory for batches from a file. `largest` is the size of the largest one.
+/// The error is `WouldBlock` if a reader thread must repeat the read.
+#[inline]
+pub(crate) fn reserve_batches(
+    file: &dyn VfsFile,
+    bytes: usize,
+    largest: usize,
+) -> io::Result<storage::Reservation> {
+    // A worker cannot wait for room, and its reads are not charged.
+    if largest > storage::LARGE_BATCH_BYTES && !storage::may_block() {
+        return Err(io::ErrorKind::WouldBlock.into());
+    }
+    storage::reserve(bytes, file.source()).map_err(|error| match storage::may_block() {
+        true => io::Error::other(error),
+        false => io::ErrorKind::WouldBlock.into(),
+    })
 }
 
 /// The directory holds messages, password hashes and keys, so only its owner may access new files.

@@ -12,7 +12,9 @@ use std::sync::Arc;
 use model::filter::Filter;
 use storage::state::query::{FetchError, Search, WantedPart};
 use storage::state::{DeletedOffsets, Extent, State};
-use storage::{Downloads, LogId, NonBlocking, Offset, ReadError, StoredBatch, StoredBytes};
+use storage::{
+    Downloads, LogId, NonBlocking, Offset, ReadError, ReadSource, StoredBatch, StoredBytes,
+};
 
 use super::ReadState;
 use crate::files::cache::{ExtentQueries, read_failure};
@@ -111,6 +113,16 @@ impl VfsFile for ObjectFile {
         let bytes = self.read_cached(position, buffer.len())?;
         buffer[..bytes.len()].copy_from_slice(&bytes);
         Ok(bytes.len())
+    }
+
+    fn read_to_vec(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
+        self.read_cached(position, length)
+    }
+
+    fn source(&self) -> ReadSource {
+        // Any other thread takes only what the cache has.
+        let waits_for_store = storage::may_block() && Downloads::current().is_none();
+        if waits_for_store { ReadSource::ObjectStore } else { ReadSource::Disk }
     }
 
     fn read_cached(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {

@@ -246,7 +246,9 @@ impl<'a> LogReader<'a> {
     /// Reads bytes of a segment. Returns `None` if it has been released or the read fails.
     fn load_span(&self, segment: u32, position: u32, length: u32) -> Option<FrameSpan> {
         let file = self.read_state.segments.get(segment.into())?;
-        let bytes = vfs::read_bytes(file.file(), position.into(), length as usize).ok()?;
+        let length = length as usize;
+        let mut reservation = vfs::reserve_batches(file.file(), length, length).ok()?;
+        let bytes = reservation.attach(vfs::read_bytes(file.file(), position.into(), length).ok()?);
         Some(FrameSpan { segment, position, bytes, seed: frame::seed(&file.header.uuid) })
     }
 

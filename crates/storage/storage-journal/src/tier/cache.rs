@@ -117,8 +117,19 @@ impl Chunks {
         Some(chunk)
     }
 
-    /// Adds a chunk for the start of a range. Chunks that a request or a reader refers to are not
-    /// evicted, because that would free no memory.
+    /// Evicts chunks down to `limit`, and returns `false` if that is impossible. Chunks that a
+    /// request or a reader refers to are not evicted, because that would free no memory.
+    fn shrink_to(&mut self, limit: u64) -> bool {
+        while self.bytes > limit {
+            let mut keys = self.read.values().chain(self.unread.values()).copied();
+            let unused = keys.find(|key| Arc::strong_count(&self.by_key[key].chunk) == 1);
+            let Some(key) = unused else { return false };
+            self.remove(key);
+        }
+        true
+    }
+
+    /// Adds a chunk for the start of a range.
     fn insert(&mut self, id: u64, range: Range<u64>, limit: u64) -> Arc<Chunk> {
         // Chunks must not overlap, so the new one ends where a cached one begins.
         let end = range.end.min(range.start + CHUNK_BYTES_MAX);
@@ -127,12 +138,7 @@ impl Chunks {
 
         self.bytes += weight(&chunk);
         self.unread_bytes += weight(&chunk);
-        while self.bytes > limit {
-            let mut keys = self.read.values().chain(self.unread.values()).copied();
-            let unused = keys.find(|key| Arc::strong_count(&self.by_key[key].chunk) == 1);
-            let Some(key) = unused else { break };
-            self.remove(key);
-        }
+        self.shrink_to(limit);
 
         self.sequence += 1;
         self.unread.insert(self.sequence, chunk.key());
@@ -289,16 +295,18 @@ impl ChunkCache {
     }
 
     fn has_room(&self, purpose: Prefetch) -> bool {
-        let awaited = lock(&self.chunks).awaited_bytes();
+        let mut chunks = lock(&self.chunks);
+        let awaited = chunks.awaited_bytes();
         match purpose {
-            Prefetch::ReadAhead => awaited < self.limit / 4,
-            Prefetch::Reply => awaited < self.limit / 2,
+            Prefetch::ReadAhead => awaited < self.limit / 4 && chunks.shrink_to(self.limit),
+            Prefetch::Reply => awaited < self.limit / 2 && chunks.shrink_to(self.limit),
             Prefetch::Rewrite => true,
         }
     }
 
     /// Returns `true` if a read that does not wait can start a download. Each request gets one
-    /// download or waits for that of another, so that unread chunks cannot stop it.
+    /// download or waits for that of another, so that unread chunks cannot stop it. If neither is
+    /// possible, it soon waits on a reader thread, where its read is charged.
     fn admit(&self, downloads: &Downloads) -> bool {
         if downloads.remaining_bytes() == 0 {
             return false;
@@ -307,7 +315,10 @@ impl ChunkCache {
             return self.has_room(Prefetch::Reply);
         }
 
-        let Some(running) = self.downloader.oldest_if_behind(self.limit / 2) else { return true };
+        // A request keeps its chunks until it is answered, so requests can hold the whole cache.
+        let is_held = !lock(&self.chunks).shrink_to(self.limit);
+        let backlog_max = if is_held { 0 } else { self.limit / 2 };
+        let Some(running) = self.downloader.oldest_if_behind(backlog_max) else { return !is_held };
         running.add_to(downloads);
         false
     }

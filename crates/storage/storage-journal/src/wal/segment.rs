@@ -274,8 +274,11 @@ impl Segment {
     /// Returns [`ReadError`] if the read fails or the frame is corrupt.
     pub fn read_frame(&self, position: u64, length: usize) -> Result<Frame, ReadError> {
         let sequence = self.header.sequence;
-        let bytes = vfs::read_bytes(self.file(), position, length.min(frame::FRAME_BYTES_MAX))
-            .map_err(|source| ReadError::Io { sequence, source })?;
+        let failed = |source| ReadError::Io { sequence, source };
+        let length = length.min(frame::FRAME_BYTES_MAX);
+        let mut reservation = vfs::reserve_batches(self.file(), length, length).map_err(failed)?;
+        let bytes = vfs::read_bytes(self.file(), position, length).map_err(failed)?;
+        let bytes = reservation.attach(bytes);
         frame::decode(&bytes, 0, frame::seed(&self.header.uuid))
             .map_err(|reason| ReadError::Corrupt { sequence, position, reason })
     }

@@ -10,6 +10,7 @@ mod index_damage;
 mod manifest;
 mod non_blocking;
 mod pool;
+mod read_memory;
 mod recovery;
 mod state_tables;
 mod subjects;

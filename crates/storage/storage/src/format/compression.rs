@@ -10,6 +10,8 @@ mod codecs;
 #[cfg(feature = "compression")]
 pub use codecs::encode;
 
+use crate::read_memory::Reservation;
+
 /// `true` if this build has the codecs.
 pub const IS_AVAILABLE: bool = cfg!(feature = "compression");
 
@@ -75,12 +77,25 @@ pub enum DecodeError {
 ///
 /// Returns [`DecodeError`] if the input is malformed or too large, or the codec is not compiled in.
 pub fn decode(codec: Codec, input: &[u8], limits: DecodeLimits) -> Result<Vec<u8>, DecodeError> {
+    decode_reserved(codec, input, limits, &mut Reservation::default())
+}
+
+/// Like [`decode`], but adds the output to `reservation` before it is produced.
+#[cfg_attr(not(feature = "compression"), expect(unused_variables, reason = "there is no codec"))]
+pub(super) fn decode_reserved(
+    codec: Codec,
+    input: &[u8],
+    limits: DecodeLimits,
+    reservation: &mut Reservation,
+) -> Result<Vec<u8>, DecodeError> {
     let cap = limits.for_input(input.len());
     match codec {
         Codec::None if input.len() <= cap => Ok(input.to_vec()),
         Codec::None => Err(DecodeError::TooLarge(cap)),
         #[cfg(feature = "compression")]
-        Codec::Gzip | Codec::Snappy | Codec::Lz4 | Codec::Zstd => codecs::decode(codec, input, cap),
+        Codec::Gzip | Codec::Snappy | Codec::Lz4 | Codec::Zstd => {
+            codecs::decode(codec, input, cap, reservation)
+        }
         #[cfg(not(feature = "compression"))]
         Codec::Gzip | Codec::Snappy | Codec::Lz4 | Codec::Zstd => Err(DecodeError::Unsupported),
     }

@@ -59,6 +59,16 @@ impl NamedFile {
         vfs::read_bytes(self.file.as_ref(), position, length).map_err(|source| self.failed(source))
     }
 
+    /// See [`vfs::reserve_batches`].
+    pub(super) fn reserve(
+        &self,
+        bytes: usize,
+        largest: usize,
+    ) -> Result<storage::Reservation, DataFileError> {
+        vfs::reserve_batches(self.file.as_ref(), bytes, largest)
+            .map_err(|source| self.failed(source))
+    }
+
     /// Reads exactly `length` bytes. The caller must bound `length`.
     pub(super) fn read(&self, position: u64, length: usize) -> Result<Bytes, DataFileError> {
         let bytes = self.read_some(position, length)?;

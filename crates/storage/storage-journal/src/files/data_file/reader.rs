@@ -4,6 +4,7 @@
 //! lists the offsets, times and subjects of its batches. A span is a run of records with one
 //! subject. The `part` of a reader limits its results to the records that the caller wants.
 
+use std::cell::RefCell;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use hashbrown::HashMap;
 use model::subject::Subject;
 use storage::batch::{self, BatchHeader};
 use storage::state::query::WantedPart;
-use storage::{Offset, Subjects};
+use storage::{Offset, Reservation, Subjects};
 
 use super::column::{self, BatchEntry, Columns, Span};
 use super::compression::{self, CompressedBlock};
@@ -48,6 +49,8 @@ pub(super) struct Chunk {
     pub(super) blocks: Range<usize>,
     start: u64,
     bytes: Bytes,
+    /// The memory for the blocks that are not decompressed yet.
+    reservation: RefCell<Reservation>,
 }
 
 /// The byte ranges of one read of an extent.
@@ -286,14 +289,27 @@ impl ExtentReader<'_> {
             }
             ColumnsLocation::At(position) => file.read_some(position + start, length)?,
         };
-        Ok(Chunk { blocks, start, bytes })
+        Ok(Chunk { blocks, start, bytes, reservation: RefCell::default() })
     }
 
     /// Reads the data of some blocks without validating it. The result may be short.
     pub(super) fn data(&self, blocks: Range<usize>) -> Result<Chunk, DataFileError> {
         let (start, end) = self.byte_range(&blocks, |block| (block.position, block.length));
         let length = usize::try_from(end - start).unwrap_or(usize::MAX);
-        Ok(Chunk { blocks, start, bytes: self.data_file.data.read_some(start, length)? })
+
+        // One reservation covers both forms, so that the read never waits while it holds one.
+        let mut total = length;
+        let mut largest = 0;
+        for block in self.index.blocks.get(blocks.clone()).unwrap_or_default() {
+            largest = largest.max(block.batch_bytes as usize);
+            if block.is_compressed() {
+                total = total.saturating_add(block.batch_bytes as usize);
+            }
+        }
+        let mut reservation = self.data_file.data.reserve(total, largest)?;
+
+        let bytes = reservation.attach(self.data_file.data.read_some(start, length)?);
+        Ok(Chunk { blocks, start, bytes, reservation: reservation.into() })
     }
 
     /// Returns the byte range of some blocks or of their columns, both of which are contiguous.
@@ -387,6 +403,9 @@ impl ExtentReader<'_> {
         let stored = self.stored_block(&block, data)?;
         let bytes = self.decompressed(&block, &stored);
         let mut bytes = bytes.ok_or_else(|| corrupt("invalid compressed block"))?;
+        if block.is_compressed() {
+            bytes = data.reservation.borrow_mut().attach(bytes);
+        }
 
         // A copy must not reuse a small block, which compresses better together with its neighbors.
         let is_reusable =

@@ -13,6 +13,7 @@ use bytes::{BufMut, Bytes};
 
 use super::{BatchError, BatchHeader, HEADER_BYTES, length};
 use crate::format::compression::{self, Codec, DecodeLimits};
+use crate::read_memory::Reservation;
 
 /// One record of a batch; its fields are slices of the batch's bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -179,7 +180,10 @@ pub(super) fn block(
     if codec == Codec::None {
         return Ok(body);
     }
-    Ok(compression::decode(codec, &body, limits)?.into())
+
+    let mut reservation = Reservation::default();
+    let records = compression::decode_reserved(codec, &body, limits, &mut reservation)?;
+    Ok(reservation.attach(records.into()))
 }
 
 /// A record whose key, value and headers are not parsed yet.

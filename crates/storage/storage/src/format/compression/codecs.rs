@@ -3,39 +3,61 @@
 use std::io::{self, Read, Write};
 
 use super::{Codec, DecodeError};
+use crate::read_memory::Reservation;
 
 const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
 const XERIAL_HEADER_BYTES: usize = 16;
 /// The default compression level of Zstandard.
 const ZSTD_LEVEL: i32 = 3;
+/// The output that is reserved at a time, for the codecs that do not declare its size.
+const STEP_BYTES: usize = 128 << 10;
 
 /// Decompresses `input` to at most `cap` bytes.
-pub(super) fn decode(codec: Codec, input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
+pub(super) fn decode(
+    codec: Codec,
+    input: &[u8],
+    cap: usize,
+    reservation: &mut Reservation,
+) -> Result<Vec<u8>, DecodeError> {
     match codec {
         Codec::None => Ok(input.to_vec()),
-        Codec::Gzip => read_capped(flate2::read::MultiGzDecoder::new(input), cap),
-        Codec::Snappy => decode_snappy(input, cap),
-        Codec::Lz4 => read_capped(lz4_flex::frame::FrameDecoder::new(input), cap),
+        Codec::Gzip => read_capped(flate2::read::MultiGzDecoder::new(input), cap, reservation),
+        Codec::Snappy => decode_snappy(input, cap, reservation),
+        Codec::Lz4 => read_capped(lz4_flex::frame::FrameDecoder::new(input), cap, reservation),
         Codec::Zstd => {
             // The library limits the window to 2^27 bytes, the size used by level 22. Its pages are
             // touched only as output is produced, so the cap also bounds resident memory.
             let decoder = zstd::stream::read::Decoder::with_buffer(input);
-            read_capped(decoder.map_err(|_| DecodeError::Invalid)?, cap)
+            read_capped(decoder.map_err(|_| DecodeError::Invalid)?, cap, reservation)
         }
     }
 }
 
-fn read_capped(reader: impl Read, cap: usize) -> Result<Vec<u8>, DecodeError> {
+fn read_capped(
+    reader: impl Read,
+    cap: usize,
+    reservation: &mut Reservation,
+) -> Result<Vec<u8>, DecodeError> {
     let mut output = Vec::new();
     let mut limited = reader.take(cap as u64 + 1);
-    limited.read_to_end(&mut output).map_err(|_| DecodeError::Invalid)?;
+    loop {
+        reservation.grow(STEP_BYTES);
+        let step = limited.by_ref().take(STEP_BYTES as u64).read_to_end(&mut output);
+        if step.map_err(|_| DecodeError::Invalid)? < STEP_BYTES {
+            break;
+        }
+    }
     if output.len() > cap { Err(DecodeError::TooLarge(cap)) } else { Ok(output) }
 }
 
-fn decode_snappy(input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
+fn decode_snappy(
+    input: &[u8],
+    cap: usize,
+    reservation: &mut Reservation,
+) -> Result<Vec<u8>, DecodeError> {
     let mut output = Vec::new();
     if !input.starts_with(XERIAL_MAGIC) {
-        decode_snappy_block(input, cap, &mut output)?;
+        decode_snappy_block(input, cap, &mut output, reservation)?;
         return Ok(output);
     }
 
@@ -46,13 +68,18 @@ fn decode_snappy(input: &[u8], cap: usize) -> Result<Vec<u8>, DecodeError> {
         let length = usize::try_from(i32::from_be_bytes(*length));
         let length = length.map_err(|_| DecodeError::Invalid)?;
         let block = after.get(..length).ok_or(DecodeError::Invalid)?;
-        decode_snappy_block(block, cap, &mut output)?;
+        decode_snappy_block(block, cap, &mut output, reservation)?;
         rest = after.get(length..).unwrap_or_default();
     }
     Ok(output)
 }
 
-fn decode_snappy_block(block: &[u8], cap: usize, output: &mut Vec<u8>) -> Result<(), DecodeError> {
+fn decode_snappy_block(
+    block: &[u8],
+    cap: usize,
+    output: &mut Vec<u8>,
+    reservation: &mut Reservation,
+) -> Result<(), DecodeError> {
     let length = snap::raw::decompress_len(block).map_err(|_| DecodeError::Invalid)?;
     // Snappy cannot expand a block more than 64-fold, so a larger declared length is invalid.
     if length > block.len().saturating_mul(64) {
@@ -62,6 +89,7 @@ fn decode_snappy_block(block: &[u8], cap: usize, output: &mut Vec<u8>) -> Result
         return Err(DecodeError::TooLarge(cap));
     }
 
+    reservation.grow(length);
     let start = output.len();
     output.resize(start + length, 0);
     let target = output.get_mut(start..).unwrap_or_default();
@@ -108,6 +136,20 @@ mod tests {
     use super::*;
 
     const CODECS: [Codec; 5] = [Codec::None, Codec::Gzip, Codec::Snappy, Codec::Lz4, Codec::Zstd];
+
+    #[test]
+    fn every_codec_reserves_its_output() {
+        let input = vec![7; 1 << 20];
+        for codec in &CODECS[1..] {
+            let encoded = encode(*codec, &input).expect("memory");
+            let account = std::sync::Arc::<model::budget::MemoryAccount>::default();
+            let charge = crate::ReadAccount::new(Default::default(), account.clone()).begin(0);
+            let mut reservation = Reservation::default();
+            let read = || super::decode(*codec, &encoded, input.len(), &mut reservation);
+            charge.scope().run(read).expect("valid");
+            assert!(account.usage() >= input.len() as u64, "{codec:?}");
+        }
+    }
 
     #[test]
     fn every_codec_round_trips() {
