@@ -23,6 +23,9 @@ const LARGE_BYTES: usize = 16 * 1024;
 const ENTRIES_MAX: usize = 32;
 const QUOTA_PERCENT: u64 = 12;
 const BYTES_MAX: usize = 64 << 20;
+/// The share of the quota above which a batch leaves the cache when it has been decoded. Its charge
+/// and that of its receiver would otherwise add up to the level at which connections are closed.
+const OVERSIZED_PERCENT: u64 = 30;
 /// Bytes that each message counts in addition to its size, which limits a step of empty records.
 const MESSAGE_BYTES: usize = 64;
 
@@ -95,6 +98,10 @@ impl BatchCache {
                     message_bytes += MESSAGE_BYTES + message.record.size();
                     step.messages.push((view.offset, message));
                 }
+
+                if self.is_oversized(&records) && ends_batch(stored) {
+                    self.release(&stored.bytes);
+                }
             }
             step.next = Some(stored.last + 1);
         }
@@ -103,6 +110,11 @@ impl BatchCache {
         let read_bytes: usize = batches.iter().map(|stored| stored.bytes.len()).sum();
         step.bytes = read_bytes.max(opened_bytes).max(message_bytes);
         step
+    }
+
+    fn is_oversized(&self, records: &IndexedRecords) -> bool {
+        records.memory() > storage::LARGE_BATCH_BYTES
+            && records.memory() > self.budget.share(OVERSIZED_PERCENT, usize::MAX)
     }
 
     /// Removes a batch that its reader has finished.
@@ -180,6 +192,11 @@ impl BatchCache {
     }
 }
 
+/// Returns `true` unless a read has narrowed a batch to records before its last one.
+fn ends_batch(stored: &StoredBatch) -> bool {
+    batch::BatchHeader::decode(&stored.bytes).is_ok_and(|header| header.last() == stored.last)
+}
+
 /// Looks up a batch and marks it as the most recently used one.
 fn find(entries: &mut VecDeque<Entry>, stored: &Bytes) -> Option<Arc<IndexedRecords>> {
     // Different batches differ in their headers, so only a match is compared in full.
@@ -190,4 +207,35 @@ fn find(entries: &mut VecDeque<Entry>, stored: &Bytes) -> Option<Arc<IndexedReco
     let records = entry.records.clone();
     entries.push_back(Entry { is_used: true, ..entry });
     Some(records)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use model::subject::Subject;
+    use storage::Subjects;
+
+    use super::*;
+
+    #[test]
+    fn batch_leaves_the_cache_after_its_read_when_it_would_crowd_out_its_receiver() {
+        const VALUE_BYTES: usize = 3 << 20;
+        let mut tail = BytesMut::new();
+        batch::put_varint(&mut tail, -1);
+        batch::put_varint(&mut tail, VALUE_BYTES.try_into().unwrap());
+        tail.resize(tail.len() + VALUE_BYTES, 0);
+        batch::put_varint(&mut tail, 0);
+        let record = batch::EncodedRecord { offset: 0, timestamp_ms: 0, tail };
+        let bytes = batch::build([record], batch::BuiltBy::Broker);
+        let subjects = Subjects::One(Subject::from_canonical("a".into()).unwrap());
+        let batches = [StoredBatch { base: 0, last: 0, max_timestamp_ms: 0, bytes, subjects }];
+
+        for (quota, is_kept) in [(64 << 20, true), (6 << 20, false)] {
+            let account = Arc::<MemoryAccount>::default();
+            account.set_quota(quota);
+            let cache = BatchCache::new(account.clone());
+            let step = cache.decode(&batches, 0, StepLimits { records: 1, bytes: 1 });
+            assert_eq!((step.messages.len(), account.usage() > 0), (1, is_kept));
+        }
+    }
 }
