@@ -415,7 +415,7 @@ impl ConfigManager {
     /// Applies the dynamic keys to the running components.
     fn apply(&self, loaded: &LoadedConfig, mut validated: ValidatedConfig) {
         self.applied.notify_one();
-        loaded.fit_to_budget(&mut validated.limits, budget_bytes(&self.started.config));
+        loaded.fit_to_budget(&mut validated.limits, process::budget_bytes(&self.started.config));
 
         let ReloadTargets { monitor, node: shared_node, limits, .. } = &self.targets;
         let before = self.node();
@@ -465,12 +465,6 @@ fn declare_imports(registry: &imports::Registry, config: &Config) {
 fn store(engine: &dyn Engine, changes: &ConfigHistory) -> std::io::Result<()> {
     let value = serde_json::to_vec(changes)?.into();
     broker::put_server_value(engine, STORED_CHANGES, value).map_err(std::io::Error::other)
-}
-
-/// Returns the configured memory budget in bytes, or half of the available memory.
-pub fn budget_bytes(config: &Config) -> u64 {
-    let configured = config.memory.budget.0.map(|size| size.0);
-    configured.or_else(|| process::memory_bytes().map(|bytes| bytes / 2)).unwrap_or(u64::MAX)
 }
 
 /// Builds the server properties that protocol sessions read.

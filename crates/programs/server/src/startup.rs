@@ -226,7 +226,7 @@ fn prepare<'a>(
 
     let state = ServerState::open(&loaded.config)?;
     let protocols = state.protocols.0.clone();
-    let budget = Arc::new(MemoryBudget::new(reload::budget_bytes(&loaded.config)));
+    let budget = Arc::new(MemoryBudget::new(node::os::process::budget_bytes(&loaded.config)));
     if let Mode::Program { purge_delay_ms } = &mut mode
         && budget.limit() <= allocator::SMALL_BUDGET_BYTES
     {

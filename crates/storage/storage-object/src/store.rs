@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use client_tls::CaCertificates;
-use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::client::{HttpClient, HttpConnector, HttpError, ReqwestConnector};
@@ -24,11 +23,15 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use crate::envelope::{self, Keys, corrupt};
+use crate::limits::{self, LimitedClient, METADATA_BYTES_MIN};
 
 /// The time for which the client repeats a failed request. Callers retry too.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of characters of a store's response in an error message.
 const MESSAGE_CHARS_MAX: usize = 600;
+/// The maximum size of one read. An object ends with the batch that fills `tier.object_bytes`, so
+/// only a damaged manifest can name a larger one.
+const READ_BYTES_MAX: u64 = 640 << 20;
 
 type Backend = Arc<dyn object_store::ObjectStore>;
 
@@ -51,6 +54,8 @@ pub struct StoreOptions {
     pub request_timeout: Duration,
     /// The encryption keys.
     pub keys: Keys,
+    /// The maximum size of one listing or manifest in bytes. At least 32 MiB are always allowed.
+    pub metadata_bytes_max: usize,
 }
 
 /// The requests of a store since it was opened. A repeated attempt is not counted again.
@@ -83,6 +88,7 @@ pub struct RemoteStore {
     url: String,
     backend: Backend,
     keys: Arc<Keys>,
+    pub(crate) metadata_bytes_max: usize,
     counters: Arc<RequestCounters>,
     runtime: Handle,
     /// Dropping this ends the thread.
@@ -110,6 +116,7 @@ impl RemoteStore {
             url: url.to_owned(),
             backend,
             keys: Arc::new(options.keys.clone()),
+            metadata_bytes_max: options.metadata_bytes_max.max(METADATA_BYTES_MIN),
             counters: Arc::default(),
             runtime: handle,
             _stop: stop,
@@ -190,6 +197,11 @@ impl ObjectStore for RemoteStore {
             done(Ok(Bytes::new()));
             return;
         }
+        if range.end - range.start > READ_BYTES_MAX {
+            let reason = format!("its length of {} bytes is impossible", object.length);
+            done(Err(corrupt(&object.name, reason)));
+            return;
+        }
 
         add(&self.counters.get, 1);
         let backend = self.backend.clone();
@@ -239,12 +251,15 @@ impl ObjectStore for RemoteStore {
         add(&self.counters.list, 1);
         let backend = self.backend.clone();
         let directory = directory.to_owned();
+        let max_bytes = self.metadata_bytes_max;
         let request = async move {
-            let objects = backend.list(Some(&Path::from(directory.as_str()))).map_ok(|meta| {
-                let length = envelope::content_length(meta.location.as_ref(), meta.size);
-                ObjectInfo { name: meta.location.to_string(), length }
+            let listed = limits::list(&*backend, &Path::from(directory.as_str()), max_bytes).await;
+            let listed = listed.map_err(|error| convert(&directory, &error))?;
+            let objects = listed.into_iter().map(|(path, size)| {
+                let length = envelope::content_length(path.as_ref(), size);
+                ObjectInfo { name: path.into(), length }
             });
-            objects.try_collect::<Vec<_>>().await.map_err(|error| convert(&directory, &error))
+            Ok(objects.collect())
         };
         self.spawn(request, done);
     }
@@ -263,8 +278,8 @@ pub fn open_plain(
     backend(url, options).map_err(|error| describe(&*error))
 }
 
-/// Gives the HTTP clients of a store its CA certificates. Setting the [`ClientOptions`] of a builder
-/// instead would discard those from the environment.
+/// Gives the HTTP clients of a store its CA certificates and the limits on responses. Setting the
+/// [`ClientOptions`] of a builder instead would discard those from the environment.
 #[derive(Debug)]
 struct CaConnector(CaCertificates);
 
@@ -275,7 +290,8 @@ impl HttpConnector for CaConnector {
             let certificate = Certificate::from_der(der)?;
             options = options.with_no_system_certificates(true).with_root_certificate(certificate);
         }
-        ReqwestConnector::default().connect(&options)
+        let client = ReqwestConnector::default().connect(&options)?;
+        Ok(HttpClient::new(LimitedClient(client)))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use client_tls::CaCertificates;
-use storage_object::{Keys, StoreOptions};
+use storage_object::StoreOptions;
 
 use crate::schema::section;
 use crate::{
@@ -31,7 +31,7 @@ section! {
         /// Size before compression at which an object is complete. Objects are built in memory.
         pub object_bytes: ByteSize = ByteSize(16 << 20),
         /// Size of the memory cache for objects. A quarter of it is used for reading ahead, with up
-        /// to 8MiB for each sequential reader.
+        /// to 8MiB for each sequential reader. The default is at most a quarter of `memory.budget`.
         pub cache_bytes: ByteSize = ByteSize(64 << 20),
         /// Time between the expiry of an object's last record and the deletion of the object. An
         /// object in which most records have expired is rewritten after the same time.
@@ -112,7 +112,7 @@ impl ObjectStoreConfig {
             secret_access_key: secret
                 .map_err(|reason| format!("object_store.secret_access_key: {reason}"))?,
             request_timeout: Duration::from_millis(self.request_timeout.0),
-            keys: Keys::default(),
+            ..StoreOptions::default()
         })
     }
 }

@@ -33,6 +33,12 @@ fn status_bytes(name: &str) -> u64 {
     number.and_then(|number| number.parse::<u64>().ok()).map_or(0, |kib| kib * 1024)
 }
 
+/// Returns the configured memory budget in bytes, or half of the available memory.
+pub fn budget_bytes(config: &config::Config) -> u64 {
+    let configured = config.memory.budget.0.map(|size| size.0);
+    configured.or_else(|| memory_bytes().map(|bytes| bytes / 2)).unwrap_or(u64::MAX)
+}
+
 /// Returns the machine's memory or the cgroup limit, whichever is less, or `None` if neither can be
 /// read.
 pub fn memory_bytes() -> Option<u64> {

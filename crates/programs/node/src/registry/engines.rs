@@ -172,7 +172,7 @@ pub fn open_replica(
     directory: &Path,
 ) -> Result<Arc<storage_journal::JournalReplica>, EngineOpenError> {
     let (files, mut options) = journal_parts(directory, &config.storage)?;
-    let tier = state.object_storage.open_shard_tier(shard, &config.tier);
+    let tier = state.object_storage.open_shard_tier(shard, config);
     options.tier = tier.map_err(|error| open_error(directory, error.to_string()))?;
 
     // Up to twelve data shards share the disk, but a small cluster has only the first.

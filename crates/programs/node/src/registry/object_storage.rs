@@ -21,6 +21,10 @@ use storage_object::{Keys, RemoteStore, StoreOptions};
 use config::{Config, ObjectStoreConfig, Secret, TierConfig};
 
 use super::protocols::PUBLIC_COORDINATORS;
+use crate::os::process::budget_bytes;
+
+/// The memory budget is at least this many times the default cache, a listing or a manifest.
+const BUDGET_PER_BUFFER: u64 = 4;
 
 /// An object store cannot be used. Contains a message for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -56,8 +60,8 @@ impl ObjectStorage {
             )));
         }
 
-        let tier_store = open_store("tier.url", &config.tier.url, &config.object_store)?;
-        let backup_store = open_store("backup.url", &config.backup.url, &config.object_store)?;
+        let tier_store = open_store("tier.url", &config.tier.url, config)?;
+        let backup_store = open_store("backup.url", &config.backup.url, config)?;
         let mut is_available = true;
         for store in tier_store.iter().chain(&backup_store) {
             let url = store.url();
@@ -76,7 +80,7 @@ impl ObjectStorage {
             }
         }
 
-        let options = tier_options(&config.tier, random_id()?);
+        let options = tier_options(config, random_id()?);
         let tier = tier_store.map(|store| {
             // The engines need a static reference, and the tier lives as long as the process.
             let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
@@ -105,7 +109,7 @@ impl ObjectStorage {
     pub(super) fn open_shard_tier(
         &self,
         shard: u16,
-        config: &TierConfig,
+        config: &Config,
     ) -> Result<Option<&'static ObjectTier>, ObjectStorageError> {
         let Some(meta) = self.tier() else { return Ok(None) };
         if shard == 0 {
@@ -157,13 +161,15 @@ impl ObjectStorage {
 pub fn open_store(
     key: &str,
     url: &str,
-    config: &ObjectStoreConfig,
+    config: &Config,
 ) -> Result<Option<Arc<RemoteStore>>, ObjectStorageError> {
     if url.is_empty() {
         return Ok(None);
     }
-    let options = store_options(config).map_err(ObjectStorageError)?;
-    let store = RemoteStore::open(url, &options);
+    let options = store_options(&config.object_store).map_err(ObjectStorageError)?;
+    let metadata_bytes_max =
+        usize::try_from(budget_bytes(config) / BUDGET_PER_BUFFER).unwrap_or(usize::MAX);
+    let store = RemoteStore::open(url, &StoreOptions { metadata_bytes_max, ..options });
     Ok(Some(Arc::new(store.map_err(|reason| ObjectStorageError(format!("{key}: {reason}")))?)))
 }
 
@@ -296,12 +302,19 @@ fn store_options(config: &ObjectStoreConfig) -> Result<StoreOptions, String> {
     Ok(StoreOptions { keys, ..config.access()? })
 }
 
-fn tier_options(config: &TierConfig, new_namespace: u128) -> TierOptions {
+fn tier_options(server: &Config, new_namespace: u128) -> TierOptions {
+    // A cache that fills the budget would make the server close the readers that it serves.
+    let config = &server.tier;
+    let mut cache_bytes = config.cache_bytes.0;
+    if cache_bytes == TierConfig::default().cache_bytes.0 {
+        cache_bytes = cache_bytes.min(budget_bytes(server) / BUDGET_PER_BUFFER);
+    }
+
     TierOptions {
         local_max_age_ms: config.local_max_age.0.map(|span| span.0),
         max_disk_percent: config.max_disk_percent.into(),
         object_bytes: config.object_bytes.0,
-        cache_bytes: config.cache_bytes.0,
+        cache_bytes,
         delete_delay: Duration::from_millis(config.delete_delay.0),
         upload_within_ms: config.upload_within.0,
         erase_within_ms: config.erase_within.0.map(|span| span.0),
@@ -314,9 +327,20 @@ fn tier_options(config: &TierConfig, new_namespace: u128) -> TierOptions {
 mod tests {
     use super::*;
 
+    fn with_budget(bytes: u64) -> Config {
+        let mut config = Config::default();
+        config.memory.budget.0 = Some(config::ByteSize(bytes));
+        config
+    }
+
+    #[test]
+    fn default_cache_shrinks_with_a_small_budget() {
+        assert_eq!(tier_options(&with_budget(64 << 20), 0).cache_bytes, 16 << 20);
+    }
+
     #[test]
     fn tier_defaults_match_journal_defaults() {
-        let configured = tier_options(&TierConfig::default(), 0);
+        let configured = tier_options(&with_budget(1 << 30), 0);
         let own = TierOptions::default();
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
     }

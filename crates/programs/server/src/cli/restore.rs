@@ -81,7 +81,7 @@ pub(super) fn run(args: RestoreArgs, sections: &[ProtocolSection]) -> Result<(),
     become_owner(&config.data_dir)?;
     let failed =
         |reason: String| format!("failed to restore into {}: {reason}", config.data_dir.display());
-    let open = |key, url| open_store(key, url, &config.object_store).map_err(one_line);
+    let open = |key, url| open_store(key, url, config).map_err(one_line);
     let tier = open("tier.url", &config.tier.url)?;
     if args.from_tier {
         let store = tier.ok_or("tier.url is not set; set it to the store of the lost server")?;

@@ -158,6 +158,17 @@ impl Repository {
     }
 
     fn read_manifest(&self, object: &ObjectInfo) -> Result<Manifest, BackupError> {
+        // The error is not permanent, so that a recovery does not fall back to an older manifest.
+        let max_bytes = self.store.metadata_bytes_max;
+        if object.length > max_bytes as u64 {
+            let ObjectInfo { name, length } = object;
+            let reason = format!(
+                "the manifest {name} has {length} bytes, and the limit is {max_bytes}; check the \
+                 store, or raise memory.budget"
+            );
+            return Err(ObjectError::Unavailable(reason).into());
+        }
+
         Manifest::decode(&get(&*self.store, object).wait()?)
             .map_err(|reason| ObjectError::Corrupt { name: object.name.clone(), reason }.into())
     }
