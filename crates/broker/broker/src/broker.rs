@@ -185,7 +185,7 @@ impl TenantBroker {
             scopes: ScopeChecker::default(),
             retained: RetainedStore::new(engine.clone(), budget.clone(), options.retained),
             aliases: ReplyAliases::new(options.seed.derive(1)),
-            loader: Loader::new(engine.clone(), batches.clone(), budget.clone()),
+            loader: Loader::new(&engine, &batches, &budget, options.read_memory),
             batches,
             lag_counts: Arc::default(),
             counters: Counters::default(),
@@ -503,6 +503,12 @@ impl TenantBroker {
 
     pub(crate) fn lock(&self) -> TimedGuard<'_, TenantState> {
         self.state.lock()
+    }
+
+    /// Runs blocking reads of records, and charges their buffers to the tenant meanwhile. They do
+    /// not wait for room, so the caller must limit how many run at a time.
+    pub fn charge_reads<T>(&self, read: impl FnOnce() -> T) -> T {
+        self.shared.loader.run_charged(read)
     }
 
     /// Calls `read` under the state lock.

@@ -124,6 +124,7 @@ fn options(settings: &Settings) -> TenantOptions {
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: settings.budget.clone(),
+        read_memory: Arc::default(),
         now: driver::read_clocks(),
     }
 }

@@ -177,6 +177,7 @@ pub(crate) fn options(now: Now) -> TenantOptions {
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: Arc::<MemoryBudget>::default(),
+        read_memory: Arc::default(),
         now,
     }
 }

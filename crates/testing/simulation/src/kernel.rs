@@ -70,6 +70,7 @@ fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> TenantOpti
         statistics_clock: None,
         shared_subscriptions: <_>::default(),
         budget: Arc::default(),
+        read_memory: Arc::default(),
         now: clock::now(),
     }
 }

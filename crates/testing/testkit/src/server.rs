@@ -290,6 +290,7 @@ fn tenant_options(
             statistics_clock: None,
             shared_subscriptions: <_>::default(),
             budget: settings.budget.clone(),
+            read_memory: Arc::default(),
             now: read_clocks(),
         };
         configure(&mut options);

@@ -92,6 +92,8 @@ pub struct TenantOptions {
     pub shared_subscriptions: SharedSubscriptionConfig,
     /// The memory budget.
     pub budget: Arc<MemoryBudget>,
+    /// The reads that share that budget.
+    pub read_memory: Arc<storage::ReadMemory>,
     /// The current time.
     pub now: Now,
     /// The clock that measures the serial work. With `None`, it is reported as zero.

@@ -8,9 +8,11 @@
 //!
 //! The result of a load travels in its event, so nothing can evict it before the requester runs.
 //! A load counts against the limits and the memory budget until its event has been handled.
+//! It starts with an estimate of its size. The engine charges the real size of each buffer, and
+//! makes the load wait if that has no room ([`storage::reserve`]).
 //!
-//! A load that waits for the object store leaves the limits, which are for the local disk. The
-//! engine limits the number of such loads.
+//! A load that waits for the object store or for memory leaves the limits, which are for the local
+//! disk. The engine limits the number of such loads.
 //!
 //! Periodic work has no requester to continue. It uses a [`Lookup`], whose answer is kept for the
 //! next round.
@@ -23,14 +25,16 @@ use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryClass};
 use model::subject::Subject;
 use storage::batch::BatchHeader;
-use storage::{Engine, LogId, ReadError, ReadLimits, StoredBatch};
+use storage::{
+    Engine, LogId, ReadAccount, ReadCharge, ReadError, ReadLimits, ReadMemory, StoredBatch,
+};
 
 use super::batch_cache::BatchCache;
 
 /// Maximum number of one tenant's loads that are running or whose events are not yet handled.
 const RUNNING_MAX: usize = 16;
-/// Maximum size of their results, in bytes and as a percentage of the memory budget. One load is
-/// always allowed.
+/// Maximum estimated size of their results, in bytes and as a percentage of the memory budget. One
+/// load is always allowed.
 const RUNNING_BYTES_MAX: usize = 64 << 20;
 const RUNNING_SHARE: u64 = 6;
 /// The number of waiting loads at which requests that need another one are rejected.
@@ -49,6 +53,7 @@ pub(crate) struct Loader {
     engine: Arc<dyn Engine>,
     batches: Arc<BatchCache>,
     budget: Arc<MemoryAccount>,
+    reads: Arc<ReadAccount>,
     loads: Mutex<Loads>,
     lookups: Mutex<Lookups>,
 }
@@ -68,11 +73,11 @@ pub(crate) struct LoadPermit {
     bytes: usize,
     /// `true` while the load counts against the limits.
     has_slot: Arc<AtomicBool>,
+    charge: ReadCharge,
 }
 
 impl Drop for LoadPermit {
     fn drop(&mut self) {
-        self.loader.charge(self.bytes as u64, 0);
         self.loader.release(&self.has_slot, self.bytes);
     }
 }
@@ -159,14 +164,16 @@ impl StoredAnswer {
 
 impl Loader {
     pub(crate) fn new(
-        engine: Arc<dyn Engine>,
-        batches: Arc<BatchCache>,
-        budget: Arc<MemoryAccount>,
+        engine: &Arc<dyn Engine>,
+        batches: &Arc<BatchCache>,
+        budget: &Arc<MemoryAccount>,
+        read_memory: Arc<ReadMemory>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            engine,
-            batches,
-            budget,
+            engine: engine.clone(),
+            batches: batches.clone(),
+            budget: budget.clone(),
+            reads: ReadAccount::new(read_memory, budget.clone()),
             loads: Mutex::default(),
             lookups: Mutex::default(),
         })
@@ -174,6 +181,12 @@ impl Loader {
 
     pub(crate) fn engine(&self) -> &dyn Engine {
         &*self.engine
+    }
+
+    /// Runs `read` on the current thread, and charges its buffers meanwhile.
+    pub(crate) fn run_charged<T>(&self, read: impl FnOnce() -> T) -> T {
+        let charge = self.reads.begin(0);
+        charge.scope().run(read)
     }
 
     /// Returns `true` if a request must not add a load. Objects that have at most one load each,
@@ -211,14 +224,22 @@ impl Loader {
     }
 
     fn start(self: &Arc<Self>, bytes: usize, read: Read) {
-        self.charge(ENTRY_BYTES, bytes as u64);
-        let permit = LoadPermit { loader: self.clone(), bytes, has_slot: Arc::new(true.into()) };
+        self.charge(ENTRY_BYTES, 0);
+        let has_slot = Arc::new(AtomicBool::new(true));
+        let charge = self.reads.begin(bytes);
+        let permit = LoadPermit { loader: self.clone(), bytes, has_slot: has_slot.clone(), charge };
+
+        let loader = self.clone();
         self.engine.load(Box::new(move || {
-            let loader = permit.loader.clone();
-            let has_slot = permit.has_slot.clone();
+            let scope = permit.charge.scope();
             let owner = loader.clone();
-            let release = move || owner.release(&has_slot, bytes);
-            storage::on_remote_wait(release, || read(&*loader.engine, &loader.batches, permit));
+            let waiting = scope.clone();
+            let release = move || {
+                waiting.drop_estimate();
+                owner.release(&has_slot, bytes);
+            };
+            let read = || scope.run(|| read(&*loader.engine, &loader.batches, permit));
+            storage::on_remote_wait(release, read);
         }));
     }
 
@@ -345,7 +366,8 @@ mod tests {
         for (bytes, running) in [(1, RUNNING_MAX), (RUNNING_BYTES_MAX / 2, 2), (1 << 30, 1)] {
             let budget = Arc::<MemoryAccount>::default();
             let batches = Arc::new(BatchCache::new(budget.clone()));
-            let loader = Loader::new(Arc::new(MemoryEngine::new()), batches, budget.clone());
+            let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::new());
+            let loader = Loader::new(&engine, &batches, &budget, Arc::default());
             let (sender, events) = mpsc::channel();
             for number in 0..100 {
                 let sender = sender.clone();

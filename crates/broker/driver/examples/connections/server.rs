@@ -124,6 +124,7 @@ pub(crate) fn tenant_options(settings: &Settings) -> TenantOptions {
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         budget: settings.budget.clone(),
+        read_memory: Arc::default(),
         now: read_clocks(),
     }
 }

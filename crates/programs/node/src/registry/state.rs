@@ -44,6 +44,8 @@ pub struct ServerState {
     pub allow_list: Arc<AllowList>,
     /// The exports and imports between tenants.
     pub imports: Arc<imports::Registry>,
+    /// The memory of the reads of stored records.
+    pub read_memory: Arc<storage::ReadMemory>,
     /// The logins that were refused because of earlier failures.
     pub throttled_logins: Arc<Counter>,
     /// The records that searches have examined.
@@ -67,6 +69,7 @@ impl ServerState {
             #[cfg(feature = "standard")]
             allow_list: Arc::new(AllowList::new(&config.security)),
             imports: Arc::default(),
+            read_memory: Arc::default(),
             throttled_logins: Arc::default(),
             searched_records: Counter::default(),
         }))

@@ -65,6 +65,7 @@ impl Kernel {
             auth.clone(),
             registry.clone(),
             settings.clone(),
+            server.state.read_memory.clone(),
             server.loaded,
             server.validated.streams.clone(),
         );
@@ -224,6 +225,7 @@ fn options(
     auth: Arc<AuthService>,
     services: Arc<ServiceRegistry>,
     settings: Settings,
+    read_memory: Arc<storage::ReadMemory>,
     loaded: &LoadedConfig,
     streams: Vec<StreamDeclaration>,
 ) -> OptionsFactory {
@@ -270,6 +272,7 @@ fn options(
             retained,
             tenant: Arc::default(),
             budget: budget.clone(),
+            read_memory: read_memory.clone(),
             now: read_clocks(),
             statistics_clock: Some(std::time::Instant::now),
         }

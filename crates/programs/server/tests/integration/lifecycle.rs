@@ -122,6 +122,7 @@ fn options(settings: Settings) -> OptionsFactory {
         shared_subscriptions: Default::default(),
         tenant: Arc::default(),
         budget: settings.budget.clone(),
+        read_memory: Arc::default(),
         now: driver::read_clocks(),
     })
 }

@@ -122,6 +122,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, TenantHa
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
         tenant: Arc::default(),
         budget: Arc::default(),
+        read_memory: Arc::default(),
         now,
     };
     let broker = TenantBroker::open(engine.clone(), broker_events.clone(), options).unwrap();

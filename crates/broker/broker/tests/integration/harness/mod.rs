@@ -219,6 +219,7 @@ impl TestConfig {
             shared_subscriptions: self.shares,
             tenant: Arc::default(),
             budget: self.budget.clone(),
+            read_memory: Arc::default(),
             now,
         })
     }

@@ -145,6 +145,7 @@ impl Server {
             shared_subscriptions: config.shares,
             tenant: Arc::default(),
             budget: config.budget,
+            read_memory: Arc::default(),
             now,
         };
         let broker = TenantBroker::open(engine.clone(), worker_queues.clone(), options).unwrap();

@@ -218,8 +218,9 @@ async fn republish(
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
     let count = (last - from).saturating_add(1).min(PULL_MAX.into()) as usize;
+    let broker = cx.broker().clone();
     // The read keeps the permit even if the caller disconnects.
-    let read = move || (reader.read(from, count), reader.bounds(), permit);
+    let read = move || (broker.charge_reads(|| reader.read(from, count)), reader.bounds(), permit);
     let (page, (_, partition_end), permit) = tokio::task::spawn_blocking(read).await?;
     drop(permit);
     let (messages, next) =

@@ -45,7 +45,7 @@ async fn list(
     let permit = ScanPermit::acquire(&cx).await;
     let lookup = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        broker.record_consumers(conn, &query)
+        broker.charge_reads(|| broker.record_consumers(conn, &query))
     });
     let found = match lookup.await? {
         Ok(found) => found,

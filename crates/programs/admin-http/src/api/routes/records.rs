@@ -48,11 +48,12 @@ async fn list(
 
     let permit = cx.page_permit().await;
     let reader = reader.with_max_bytes(permit.max_bytes());
+    let broker = cx.broker().clone();
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
     let read = tokio::task::spawn_blocking(move || {
         let count = limit as usize;
-        let page = if reads_newest { reader.last(count) } else { reader.read(from, count) };
-        let page = page.map(|(messages, next)| {
+        let read = || if reads_newest { reader.last(count) } else { reader.read(from, count) };
+        let page = broker.charge_reads(read).map(|(messages, next)| {
             let mut items = Vec::with_capacity(messages.len());
             let mut payloads = Vec::with_capacity(messages.len());
             for (offset, message) in messages {

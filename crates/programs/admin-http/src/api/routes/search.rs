@@ -220,9 +220,10 @@ impl<'a> Step<'a> {
         scan: impl FnOnce() -> T + Send + 'static,
     ) -> ApiResult<T> {
         let permit = self.permit.clone();
+        let broker = self.cx.broker().clone();
         let done = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            scan()
+            broker.charge_reads(scan)
         });
         done.await.map_err(|_| HttpError::internal())
     }

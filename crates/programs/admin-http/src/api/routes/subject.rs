@@ -122,7 +122,10 @@ async fn records(
     let permit = cx.page_permit().await;
     let max_bytes = permit.max_bytes();
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
-    let read = tokio::task::spawn_blocking(move || (read(&cx, &request, max_bytes), cx, permit));
+    let read = tokio::task::spawn_blocking(move || {
+        let found = cx.broker().charge_reads(|| read(&cx, &request, max_bytes));
+        (found, cx, permit)
+    });
     let (found, cx, permit) = read.await?;
     let (mut page, payloads) = found?;
 
