@@ -138,7 +138,7 @@ pub use retention::{
 pub use round_trip::{RoundTripCounts, RoundTrips};
 pub use rules::{Compression, RecordRules, SchemaRegistry, TopicDefaults};
 pub use schedule::{Schedule, ScheduleRecord, ScheduleSubjects};
-pub use scope::{Scope, can_receive};
+pub use scope::{Scope, can_receive, is_foreign_reply};
 pub use search::{RecordFilter, RecordState, RecordStatus, SearchPage, SearchRequest};
 pub use security::Action;
 pub use selector::Fields as SelectorFields;
@@ -165,8 +165,8 @@ pub use stream::{
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{
-    Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
-    SYNC_UP_STREAM, SYNC_URGENT_STREAM, is_buffered_copy, is_site_buffer, is_site_stream,
+    Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REPLIES_STREAM, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
+    SYNC_UP_STREAM, SYNC_URGENT_STREAM, can_store_site_replies, is_buffered_copy, is_site_buffer, is_site_stream,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use task::{Calls, ReplyFuture, RequestExecutor, Task};

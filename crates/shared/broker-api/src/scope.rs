@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use model::subject::Subject;
+use model::subject::{Subject, is_site_reply};
 use model::system_subjects::birth_of;
 use security::{Action, Decision, Permissions, ResourceKind};
 
@@ -18,9 +18,20 @@ impl Scope {
     }
 }
 
+/// Returns `true` if a subject is that of a reply that waits for the link of a site, and the client is
+/// not edge sync. Such a reply is meant only for its requester, whatever the grants allow (ADR 161).
+#[inline]
+pub fn is_foreign_reply(permissions: &Permissions, subject: &[u8]) -> bool {
+    is_site_reply(subject) && !permissions.is_sync_service()
+}
+
 /// Returns `true` if the permissions allow receiving a subject. A reply inbox needs no grant. A
 /// deny for a Sparkplug birth also covers its certificate.
 pub fn can_receive(permissions: &Permissions, subject: &Subject) -> bool {
+    if is_foreign_reply(permissions, subject.as_bytes()) {
+        return false;
+    }
+
     let is_denied = |birth| permissions.denies(Action::Consume, ResourceKind::Subject, birth);
     match permissions.decide(Action::Consume, ResourceKind::Subject, subject.as_bytes()) {
         Decision::Allowed => !birth_of(subject.as_bytes()).is_some_and(is_denied),

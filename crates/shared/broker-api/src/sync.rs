@@ -24,6 +24,15 @@ pub const SYNC_UP_STREAM: &str = "sync-up";
 pub const SYNC_URGENT_STREAM: &str = "sync-urgent";
 /// The name of the stream in which a site stores the downloads that no other stream captures.
 pub const SYNC_DOWN_STREAM: &str = "sync-down";
+/// The name of the stream in which a hub stores the replies for its sites.
+pub const SYNC_REPLIES_STREAM: &str = "sync-replies";
+
+/// Returns `true` for the only streams that can capture the replies that wait for the link of a site.
+#[must_use]
+#[inline]
+pub fn can_store_site_replies(name: &[u8]) -> bool {
+    name == SYNC_REPLIES_STREAM.as_bytes() || name == SYNC_URGENT_STREAM.as_bytes()
+}
 
 /// Returns `true` for the streams that a site creates. No client has asked for them, so they must
 /// not answer requests in place of a service (ADR 112).

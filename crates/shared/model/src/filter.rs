@@ -20,8 +20,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::budget::heap_bytes;
 use crate::render::{self, RenderError};
 use crate::subject::{
-    INBOX, Subject, SubjectError, Tokens, check_length, check_text, check_utf8, is_inbox,
-    is_private,
+    Subject, SubjectError, Tokens, check_length, check_text, check_utf8, is_inbox, is_private,
+    is_site_reply,
 };
 
 /// The first tokens that a leading wildcard can match.
@@ -32,10 +32,10 @@ use crate::subject::{
 pub enum WildcardScope {
     /// Every subject. Used inside a named AMQP exchange, for purges and for catch-all streams.
     All = 0,
-    /// Excludes `$...` and `_INBOX`. Used by MQTT [MQTT-4.7.2-1] and by AMQP on the shared
+    /// Excludes `$...`, `_sync` and `_INBOX`. Used by MQTT [MQTT-4.7.2-1] and by AMQP on the shared
     /// exchange.
     Public = 1,
-    /// Excludes `$...` but includes `_INBOX`. Used by NATS.
+    /// Excludes `$...` and `_sync`, but includes `_INBOX`. Used by NATS.
     Inboxes = 2,
 }
 
@@ -303,6 +303,12 @@ impl Filter {
         self.scope == WildcardScope::Public
     }
 
+    /// Returns `true` if the first token is [`crate::subject::SITE_REPLIES`].
+    #[must_use]
+    pub fn names_site_replies(&self) -> bool {
+        is_site_reply(&self.text)
+    }
+
     /// Returns `true` if the filter has no wildcard.
     #[must_use]
     pub fn is_literal(&self) -> bool {
@@ -328,8 +334,13 @@ impl Filter {
     fn is_in_scope(&self, subject: &[u8]) -> bool {
         match self.scope {
             WildcardScope::All => true,
-            WildcardScope::Public => !is_private(subject) && !is_inbox(subject),
-            WildcardScope::Inboxes => !is_private(subject),
+            WildcardScope::Public | WildcardScope::Inboxes
+                if is_private(subject) || is_site_reply(subject) =>
+            {
+                false
+            }
+            WildcardScope::Public => !is_inbox(subject),
+            WildcardScope::Inboxes => true,
         }
     }
 
@@ -512,14 +523,7 @@ impl Filter {
     }
 
     fn is_in_both_scopes(&self, other: &Self, token: &[u8]) -> bool {
-        let inbox = token == INBOX;
-        let private = token.first() == Some(&b'$');
-        let in_scope = |filter: &Self| match filter.scope {
-            WildcardScope::All => true,
-            WildcardScope::Public => !private && !inbox,
-            WildcardScope::Inboxes => !private,
-        };
-        in_scope(self) && in_scope(other)
+        self.is_in_scope(token) && other.is_in_scope(token)
     }
 
     /// Returns the MQTT topic filter without copying.

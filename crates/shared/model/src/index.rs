@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! subject --hash--> literal filters
-//!         \-walk--> tries: All, Inboxes (no $...), Public (no $..., no _INBOX)
+//!         \-walk--> tries: All, Inboxes (no $..., no _sync), Public (no _INBOX either)
 //!                   node: literal children | one (+) | any (#) | items that end here
 //! ```
 //!
@@ -144,7 +144,7 @@ impl<T> FilterIndex<T> {
         let mut tokens = Vec::with_capacity(16);
         tokens.extend(subject.tokens().map(|token| Token::new(token, &self.hasher)));
         walk(&self.all, &tokens, &self.hasher, &mut report);
-        if !subject.is_private() {
+        if !subject.is_private() && !subject.is_site_reply() {
             walk(&self.inboxes, &tokens, &self.hasher, &mut report);
             if !subject.is_inbox() {
                 walk(&self.public, &tokens, &self.hasher, &mut report);

@@ -32,6 +32,10 @@ pub const SUBJECT_LEVELS_MAX: usize = 128;
 /// them.
 pub const INBOX: &[u8] = b"_INBOX";
 
+/// The first token of the subjects on which replies wait to cross the link of a site (ADR 161). Only
+/// edge sync reads them, and the wildcards of clients do not match them.
+pub const SITE_REPLIES: &[u8] = b"_sync";
+
 /// The escaping of the canonical form.
 pub(crate) const CANONICAL: Escape =
     Escape::new(b"%", b"25", |byte| matches!(byte, b'/' | b'+' | b'#'));
@@ -221,6 +225,13 @@ impl Subject {
     pub fn is_inbox(&self) -> bool {
         is_inbox(&self.0)
     }
+
+    /// Returns `true` if the first token is [`SITE_REPLIES`].
+    #[must_use]
+    #[inline]
+    pub fn is_site_reply(&self) -> bool {
+        is_site_reply(&self.0)
+    }
 }
 
 /// See [`Subject::is_private`].
@@ -232,6 +243,14 @@ pub(crate) fn is_private(canonical: &[u8]) -> bool {
 /// See [`Subject::is_inbox`].
 pub(crate) fn is_inbox(canonical: &[u8]) -> bool {
     canonical.strip_prefix(INBOX).is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
+}
+
+/// Like [`Subject::is_site_reply`], for the canonical form.
+#[must_use]
+#[inline]
+pub fn is_site_reply(canonical: &[u8]) -> bool {
+    let rest = canonical.strip_prefix(SITE_REPLIES);
+    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'/')))
 }
 
 /// Writes the canonical form.

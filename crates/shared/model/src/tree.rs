@@ -19,7 +19,7 @@ use std::ops::Bound;
 use bytes::{BufMut, BytesMut};
 
 use crate::filter::{Filter, Level, WildcardScope};
-use crate::subject::{INBOX, Subject, Tokens, is_inbox, is_private};
+use crate::subject::{INBOX, SITE_REPLIES, Subject, Tokens, is_inbox, is_private, is_site_reply};
 
 /// The bytes of subject and filter that count as one more visit towards a scan limit.
 const VISIT_BYTES: usize = 512;
@@ -171,6 +171,9 @@ pub fn scan_action(filter: &Filter, text: &[u8]) -> ScanAction {
     if scope != WildcardScope::All && is_private(text) {
         // Skip all subjects that begin with `$`. The next byte in ASCII is `%`.
         return ScanAction::Seek(seek_key(b"%", b""));
+    }
+    if scope != WildcardScope::All && is_site_reply(text) {
+        return skip_subtree(SITE_REPLIES);
     }
     if scope == WildcardScope::Public && is_inbox(text) {
         return skip_subtree(INBOX);

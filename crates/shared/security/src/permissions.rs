@@ -26,6 +26,9 @@ const AGENT_STREAMS: [&str; 3] = ["mq9.mail", "mq9.agents", "mq9.values"];
 /// The streams that store the messages of all mailboxes, including the tasks of agents.
 const MQ9_STREAMS: [&str; 4] = ["mq9.mail", "mq9.state", "mq9.agents", "mq9.values"];
 
+/// The user as which edge sync runs. No client can have this name.
+const SYNC_USER: &[u8] = b"$sync";
+
 /// The source of the rules that let the members of some queue groups receive a subject.
 const QUEUE_PERMISSION: &str = "a queue permission of the credentials";
 
@@ -80,6 +83,8 @@ pub struct Permissions {
     /// `true` if a deny extends to the filters of streams in a named tenant. These change after the
     /// grant was stored, so each check counts its steps for them. The encoding omits it.
     counts_captured: bool,
+    /// See [`Self::is_sync_service`]. The encoding omits it.
+    is_sync_service: bool,
     /// It includes the shared parts, and is zero in the default tenant. The encoding omits it.
     cost: CheckCost,
     charge: Charge,
@@ -403,6 +408,7 @@ impl<'a> PermissionsBuilder<'a> {
     /// Adds the denies for subjects that denies for streams imply, and computes the bit sets.
     pub(crate) fn finish(self) -> Permissions {
         let mut permissions = self.permissions;
+        permissions.is_sync_service = self.user == SYNC_USER;
         if let Some(compiler) = self.compiler {
             let kinds = &mut permissions.kinds;
             let implied = compiler.implied_denies(&kinds[ResourceKind::Stream as usize].deny);
@@ -482,6 +488,12 @@ impl Permissions {
     /// allow grant like all other subjects (ADR 129).
     pub fn is_explicit(&self) -> bool {
         self.account_user.is_some()
+    }
+
+    /// Returns `true` for edge sync, which alone reads the replies that wait for the link of a site.
+    /// No grant can give that permission, just as none opens the inbox of another user (ADR 161).
+    pub fn is_sync_service(&self) -> bool {
+        self.is_sync_service
     }
 
     /// Returns `true` if a subject that usually needs no allow grant cannot be published to.

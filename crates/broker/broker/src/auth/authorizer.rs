@@ -703,7 +703,7 @@ impl Authorizer {
                 return false;
             }
         }
-        if self.restricted.load(Ordering::Acquire) == 0 {
+        if self.restricted.load(Ordering::Acquire) == 0 && !subject.is_site_reply() {
             return true;
         }
         can_receive(&self.permissions(conn), subject)

@@ -57,12 +57,21 @@ pub(crate) fn check_name(
     if is_denied { Err(describe_permission(action, kind, name)) } else { Ok(()) }
 }
 
+/// Returns `true` if a filter names the replies that wait for the link of a site, and the client is not
+/// edge sync. See [`broker_api::is_foreign_reply`].
+pub(crate) fn names_foreign_replies(permissions: &Permissions, filter: &Filter) -> bool {
+    filter.names_site_replies() && !permissions.is_sync_service()
+}
+
 /// Describes a grant that denies `action` on a subject that the filter may match.
 pub(crate) fn overlapping_deny(
     permissions: &Permissions,
     action: Action,
     filter: &Filter,
 ) -> Option<String> {
+    if action == Action::Consume && names_foreign_replies(permissions, filter) {
+        return Some("only edge sync reads the replies that wait for a site's link".to_owned());
+    }
     if !permissions.has_deny(action, ResourceKind::Subject) {
         return None;
     }

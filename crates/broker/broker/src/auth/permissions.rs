@@ -11,7 +11,7 @@ use model::render;
 use model::subject::{INBOX, Subject};
 use security::{Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol};
 
-use super::denies::{check_queue, check_subscription};
+use super::denies::{check_queue, check_subscription, names_foreign_replies};
 use crate::routing::bindings::EXCHANGE_PREFIX;
 use crate::routing::groups::{queue_label, shared_queue_filter};
 
@@ -41,6 +41,9 @@ impl PermissionChecks for Permissions {
         if let Some(declared) = exchange.name().and_then(|name| name.strip_prefix(EXCHANGE_PREFIX))
         {
             return self.allows(Action::Consume, ResourceKind::Exchange, declared.as_bytes());
+        }
+        if names_foreign_replies(self, filter) {
+            return false;
         }
         if self.allows_all(Action::Consume, ResourceKind::Subject) {
             return true;

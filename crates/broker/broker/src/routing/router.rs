@@ -674,7 +674,10 @@ impl SubjectRouter {
         let mut pending = vec![exchange.clone()];
         while let Some(reached) = pending.pop() {
             if !visited.contains(&reached) {
-                pending.extend(self.collect(&reached, subject, extra, &mut builder));
+                // A reply for the other end of a site's link is only stored (ADR 161).
+                if !(reached.is_shared() && subject.is_site_reply()) {
+                    pending.extend(self.collect(&reached, subject, extra, &mut builder));
+                }
                 visited.insert(reached);
             }
         }
@@ -871,9 +874,10 @@ impl SubjectRouter {
 
     /// Adds the target stream and capture lease to a route that passes through the shared exchange.
     fn capture(&self, subject: &Subject, route: &mut Route) {
-        route.shared = true;
         route.is_temporary_topic = is_temporary_topic(subject);
         route.stream = self.target_stream(&Exchange::SHARED, subject);
+        // The readers of the default stream must not get a reply that has lost its own stream.
+        route.shared = route.stream.is_some() || !subject.is_site_reply();
         let (lease, stores_sender) = self.captures.of(subject);
         let lease = lease.or_else(|| self.view_filters.lease(subject));
         route.capture_lease = lease.or_else(|| self.leases.get(subject).cloned());

@@ -124,9 +124,14 @@ pub(crate) fn is_private(filter: &Filter) -> bool {
     matches!(filter.tokens().next(), Some(FilterToken::Literal([b'$', ..])))
 }
 
-/// Returns `true` if a filter names subjects that only the streams of the mq9 service can capture.
-pub(crate) fn is_service_filter(filter: &Filter) -> bool {
+/// Returns `true` if a filter names subjects that only the streams of a service can capture, and the
+/// named stream is not one of them.
+pub(crate) fn is_reserved_filter(filter: &Filter, stream: &[u8]) -> bool {
+    if filter.names_site_replies() {
+        return !broker_api::can_store_site_replies(stream);
+    }
     matches!(filter.tokens().next(), Some(FilterToken::Literal(b"$mq9")))
+        && !security::is_service_stream(stream)
 }
 
 /// Returns the rules that the settings of a stream impose on every append, if there are any.

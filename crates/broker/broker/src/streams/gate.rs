@@ -4,13 +4,13 @@
 //! module constructs a [`Permit`], and the functions that resolve a name to the log of a partition
 //! take the name from a permit.
 
-use broker_api::{CopyOrigin, Message, RequestError, StreamRef};
+use broker_api::{CopyOrigin, Message, RequestError, StreamRef, can_store_site_replies};
 use bytes::Bytes;
 use catalog::{Catalog, Stream};
-use model::filter::{Filter, WildcardScope};
+use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::Exchange;
 use model::render;
-use model::subject::Subject;
+use model::subject::{SITE_REPLIES, Subject};
 use model::system_subjects::AdminSubject;
 use security::{Action, Decision, Permissions, ResourceKind};
 use storage::LogId;
@@ -168,6 +168,9 @@ fn can_read_filters(
     if filters.is_empty() || filters.iter().any(is_denied) {
         return false;
     }
+    if has_foreign_replies(catalog, permissions, name) && filters.iter().any(can_match_replies) {
+        return false;
+    }
 
     let is_covered = filters
         .iter()
@@ -202,7 +205,9 @@ pub(crate) fn can_access_stream(
     {
         return false;
     }
-    if is_hidden(permissions, name) {
+    if is_hidden(permissions, name)
+        || (action == Action::Consume && has_foreign_replies(catalog, permissions, name))
+    {
         return false;
     }
 
@@ -307,6 +312,7 @@ fn can_read_part(
         || is_hidden(permissions, name)
         || is_changelog(catalog, name)
         || is_view_denied()
+        || (is_reply_view(name) && !permissions.is_sync_service())
         || is_denied_under_other_name(catalog, permissions, Action::Consume, name)
     {
         return false;
@@ -375,6 +381,30 @@ pub(crate) fn is_copy(message: &Message) -> bool {
 /// the stream API must not give it the mailboxes whose subjects it cannot use.
 fn is_hidden(permissions: &Permissions, name: &[u8]) -> bool {
     permissions.is_explicit() && security::is_service_stream(name)
+}
+
+/// Returns `true` if a stream or view can have replies that wait for the link of a site, and the client
+/// is not edge sync. See [`broker_api::is_foreign_reply`].
+#[inline]
+fn has_foreign_replies(catalog: &Catalog, permissions: &Permissions, name: &[u8]) -> bool {
+    let has_reply_filter = |stream: &Stream| {
+        stream.filters.iter().chain(&stream.former_filters).any(Filter::names_site_replies)
+    };
+    let has_replies = is_reply_view(name)
+        || (can_store_site_replies(name) && catalog.stream(name).is_some_and(has_reply_filter));
+    has_replies && !permissions.is_sync_service()
+}
+
+/// Returns `true` for the name of the view to which a Kafka responder writes such a reply.
+#[inline]
+fn is_reply_view(name: &[u8]) -> bool {
+    name.strip_prefix(SITE_REPLIES).is_some_and(|rest| matches!(rest.first(), None | Some(b'.')))
+}
+
+/// Returns `true` if the first token of a filter can match that of such a reply.
+fn can_match_replies(filter: &Filter) -> bool {
+    let has_leading_wildcard = !matches!(filter.tokens().next(), Some(FilterToken::Literal(_)));
+    filter.names_site_replies() || (has_leading_wildcard && filter.scope() == WildcardScope::All)
 }
 
 fn has_read_deny(permissions: &Permissions) -> bool {

@@ -126,11 +126,13 @@ impl TailReader {
     }
 }
 
-/// Returns `true` if a grant denies consuming from the address of a message.
+/// Returns `true` if a grant denies consuming from the address of a message, or if the message is a
+/// reply for another client.
 #[inline]
 fn is_denied(permissions: &Permissions, message: &Message) -> bool {
     resource_of(&message.address).is_some_and(|(kind, name)| {
         permissions.decide(Action::Consume, kind, name) == Decision::Denied
+            || broker_api::is_foreign_reply(permissions, name)
     })
 }
 

@@ -212,8 +212,7 @@ impl Site {
     /// urgent, because their requesters wait.
     fn with_reply_uploads(&self, mut settings: SiteSettings) -> Result<SiteSettings, CopyError> {
         let replies = reply_filter(&self.name)?;
-        let mut uploaded = settings.up.iter().chain(&settings.urgent);
-        let is_uploaded = uploaded.any(|filter| covers(filter, &replies));
+        let is_uploaded = settings.urgent.contains(&replies);
         if self.replies.usage().has_received && !is_uploaded {
             settings.urgent.push(replies);
         }

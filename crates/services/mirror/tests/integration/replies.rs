@@ -1,10 +1,15 @@
 //! Requests that cross the link between a site and its hub, and their replies.
 
 use admin_api::SiteState;
+use broker_api::{
+    Call, GetRecords, RecordBound, RecordSelector, RequestError, StartPosition, StreamRef, Tail,
+};
 use mirror::SiteSettings;
+use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Exchange, Record};
 use model::render;
 use model::subject::Subject;
+use testkit::block_on;
 
 use crate::harness::{
     NOTHING, Server, assert_mentions, filters, received, record, settings, settle,
@@ -75,6 +80,72 @@ fn reply_of_the_hub_arrives_once_when_both_servers_crash_in_between() {
 
         assert_eq!(received(&requester), ["answer"], "{reply_to}");
         assert_eq!(hub.listed().dropped_records, 0);
+    }
+}
+
+/// Asserts that a client with all grants gets no record of a stream, which has one reply.
+fn assert_reply_is_withheld(server: &Server, name: &'static str) {
+    assert_eq!(server.info(name)["state"]["messages"], 1);
+    let client = server.node.client("");
+    let stream = StreamRef::Name(name.into());
+    let filter = Filter::everything(WildcardScope::All);
+
+    let selector = RecordSelector::From(filter.clone(), RecordBound::Offset(0));
+    let get = GetRecords {
+        stream: stream.clone(),
+        partition: 0,
+        selector,
+        batch: None,
+        max_bytes: 1 << 20,
+        direct: false,
+    };
+    let found = block_on(client.send(Call::get_records(get)));
+    assert_eq!(found.err(), Some(RequestError::PermissionDenied));
+
+    let from =
+        StartPosition::Offsets(vec![broker_api::PartitionOffset { partition: 0, offset: 0 }]);
+    let tail = Tail { number: 0, stream, filter, from, known_partitions: None };
+    let read = block_on(client.request(Call::tail(tail)));
+    assert!(matches!(read, Err(service::CallError::Timeout)), "{read:?}");
+}
+
+#[test]
+fn reply_of_a_site_reaches_only_its_requester() {
+    for reply_to in ["replies/a", INBOX] {
+        let (hub, site) = hub_and_site();
+        let requester = hub.subscribe(Exchange::SHARED, reply_to);
+        hub.publish_record("commands.open", request(reply_to));
+        site.sync(&hub);
+        let eavesdropper = site.subscribe(Exchange::SHARED, "#");
+
+        site.publish(&reply_subject(&site, "sync-down"), &["answer"]);
+        settle();
+        assert_reply_is_withheld(&site, "sync-urgent");
+        site.sync(&hub);
+
+        assert_eq!(received(&eavesdropper), NOTHING, "{reply_to}");
+        assert_eq!(received(&requester), ["answer"], "{reply_to}");
+    }
+}
+
+#[test]
+fn reply_of_the_hub_is_not_stored_by_a_stream_for_all_subjects() {
+    for reply_to in ["replies/a", INBOX] {
+        let hub = Server::new("hub");
+        hub.create("all", r#""subjects": [">"], "no_ack": true"#);
+        let site = Server::site(settings());
+        let requester = site.subscribe(Exchange::SHARED, reply_to);
+        site.publish_record("store.ask", request(reply_to));
+        site.sync(&hub);
+        let eavesdropper = hub.subscribe(Exchange::SHARED, "#");
+
+        hub.publish(&reply_subject(&hub, "all"), &["answer"]);
+        site.sync(&hub);
+
+        assert_eq!(hub.payloads("all"), ["question"], "{reply_to}");
+        assert_reply_is_withheld(&hub, "sync-replies");
+        assert_eq!(received(&eavesdropper), NOTHING, "{reply_to}");
+        assert_eq!(received(&requester), ["answer"], "{reply_to}");
     }
 }
 

@@ -65,7 +65,7 @@ use crate::event::EventKind;
 use crate::limits::owners::OwnedKind;
 use crate::request_context::RequestContext;
 use crate::routing::router::index_memory;
-use crate::routing::target::{is_private, is_service_filter};
+use crate::routing::target::{is_private, is_reserved_filter};
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::sharding::shards::HAS_SHARDS;
 use crate::streams::compaction::remove_cleaner_state_op;
@@ -550,8 +550,7 @@ impl StreamHandler<'_> {
         declaration: &StreamDeclaration,
         filters: &[Filter],
     ) -> Result<Retention, RequestError> {
-        if filters.iter().any(is_service_filter) && !security::is_service_stream(&declaration.name)
-        {
+        if filters.iter().any(|filter| is_reserved_filter(filter, &declaration.name)) {
             return Err(RequestError::Reserved);
         }
         if self.coordinators.is_changelog(&declaration.name) {
@@ -585,7 +584,7 @@ impl StreamHandler<'_> {
     /// Makes all components use the current definition of a stream.
     pub(super) fn activate_stream(&mut self, cx: &RequestContext<'_>, stream: &Stream) {
         register_capture(cx, stream);
-        if stream.options.sources.is_some() {
+        if stream.options.sources.is_some() || broker_api::can_store_site_replies(&stream.name) {
             cx.shared.reauthorize_readers();
         }
         self.consumers.configure_stream(cx, self.timers, stream);

@@ -1,7 +1,8 @@
 //! The requests and the replies that sites upload, as their hub handles them.
 
 use broker_api::{
-    Durability, Request, RequestError, Retention, StreamDeclaration, StreamOptions, StreamRequest,
+    Durability, Request, RequestError, Retention, SYNC_REPLIES_STREAM, StreamDeclaration,
+    StreamOptions, StreamRequest,
 };
 use service::task::is_recent;
 use service::{Caller, LocalClient, now_ms};
@@ -14,8 +15,7 @@ use crate::requests::capturing_stream;
 use crate::sync::frame::{Entry, RECORDS_MAX, Upload};
 use crate::sync::replies::{is_reply, reply_filter};
 
-/// The name and the initial limits of the stream in which replies wait for their sites.
-const STREAM: &str = "sync-replies";
+/// The initial limits of the stream in which replies wait for their sites.
 const STREAM_BYTES: u64 = 64 << 20;
 const STREAM_AGE_MS: u64 = 7 * 24 * 3_600_000;
 
@@ -115,7 +115,7 @@ impl Tenant {
     }
 }
 
-/// Creates the stream for replies, unless a stream captures those for a site.
+/// Creates the stream for replies, unless it exists.
 pub(super) async fn capture_replies(client: &LocalClient, site: &str) -> Result<(), CopyError> {
     let ignored_streams = &[];
     if capturing_stream(client, &reply_filter(site)?, ignored_streams).await?.is_some() {
@@ -123,7 +123,7 @@ pub(super) async fn capture_replies(client: &LocalClient, site: &str) -> Result<
     }
 
     let declaration = StreamDeclaration {
-        name: STREAM.into(),
+        name: SYNC_REPLIES_STREAM.into(),
         filters: vec![reply_filter("+")?],
         partitions: 1,
         retention: Retention {

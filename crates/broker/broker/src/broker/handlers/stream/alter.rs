@@ -17,7 +17,7 @@ use crate::broker::borrow::StreamHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::request_context::RequestContext;
 use crate::routing::router::index_memory;
-use crate::routing::target::is_service_filter;
+use crate::routing::target::is_reserved_filter;
 use crate::sessions::memory::CURSOR_BYTES;
 use crate::sharding::shards::placement::home_setting;
 use crate::shared::SharedState;
@@ -41,7 +41,7 @@ impl StreamHandler<'_> {
         let changes_more_than_retention = alter.options.is_some() || alter.filters.is_some();
         if (old.internal && changes_more_than_retention)
             || security::is_service_stream(&old.name)
-            || alter.filters.iter().flatten().any(is_service_filter)
+            || alter.filters.iter().flatten().any(|filter| is_reserved_filter(filter, &old.name))
         {
             return Err(RequestError::Reserved);
         }
