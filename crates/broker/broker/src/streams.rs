@@ -4,6 +4,7 @@ pub(crate) mod bookmarks;
 pub(crate) mod commits;
 pub(crate) mod compaction;
 pub(crate) mod contents;
+pub(crate) mod copy_origins;
 pub(crate) mod delayed_fetch;
 pub(crate) mod expiry;
 pub(crate) mod filter_views;

@@ -26,6 +26,7 @@ mod client_label;
 mod client_traffic;
 mod consumer;
 mod coordinator;
+mod copies;
 mod delivery;
 mod destination;
 mod detach;
@@ -92,6 +93,7 @@ pub use coordinator::{
     AuditedChange, Coordinator, Effects, GroupOffset, IdleId, Requester, TransactionalIds,
     Uncommitted,
 };
+pub use copies::{InheritDenies, Original};
 pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
 pub use destination::{Destination, Spread, StreamKey};
 pub use detach::{detach, detach_record, detached, detached_address};
@@ -165,8 +167,9 @@ pub use stream::{
 };
 pub use stream_api::{ApiAccount, ApiCall, StreamLimits};
 pub use sync::{
-    Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REPLIES_STREAM, SYNC_REQUEST, SYNC_RESPONSE, SYNC_SERVICE,
-    SYNC_UP_STREAM, SYNC_URGENT_STREAM, can_store_site_replies, is_buffered_copy, is_site_buffer, is_site_stream,
+    Responders, SYNC_DOWN_STREAM, SYNC_EXCHANGE, SYNC_REPLIES_STREAM, SYNC_REQUEST, SYNC_RESPONSE,
+    SYNC_SERVICE, SYNC_UP_STREAM, SYNC_URGENT_STREAM, can_store_site_replies, is_buffered_copy,
+    is_site_buffer, is_site_stream,
 };
 pub use tail::{PartitionOffset, StartPosition, Tail, TailBatch};
 pub use task::{Calls, ReplyFuture, RequestExecutor, Task};

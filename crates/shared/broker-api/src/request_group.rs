@@ -114,6 +114,9 @@ pub enum StreamRequest {
     Move(crate::MovePartition),
     /// Lists the moves of the streams that the client may describe. Reply: `Moves`.
     ListMoves,
+    /// Extends the denies of some messages to the subject of their copies. Reply: `Done` once all shards
+    /// apply them, or `Error`.
+    InheritDenies(Box<crate::InheritDenies>),
 }
 
 /// A request for the session, the subscriptions or the deliveries of the connection.

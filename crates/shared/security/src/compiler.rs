@@ -1,11 +1,12 @@
 //! What the compiled permissions of a tenant's clients have in common: the filters of its streams,
-//! the rules of large users and roles, and the count of their memory.
+//! the subjects of its copies, the rules of large users and roles, and the count of their memory.
 
 use std::any::Any;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, Weak};
 
+use crate::copies::CopySubjects;
 use crate::memory::{Charge, MemoryCounter};
 use crate::pattern::Glob;
 use crate::rule::Rule;
@@ -21,7 +22,8 @@ pub struct PermissionsCompiler {
     to_subject: fn(&[u8]) -> Vec<u8>,
     /// The filters of the streams that capture other subjects than that of their name.
     captures: BTreeMap<Vec<u8>, Arc<[Glob]>>,
-    /// The number of changes of `captures`.
+    pub(crate) copies: CopySubjects,
+    /// The number of changes of `captures` and `copies`.
     generation: u64,
     shared: Mutex<SharedRules>,
     memory: MemoryCounter,
@@ -49,6 +51,7 @@ impl PermissionsCompiler {
             tenant: tenant.to_owned(),
             to_subject,
             captures: BTreeMap::new(),
+            copies: CopySubjects::default(),
             generation: 0,
             shared: Mutex::new(SharedRules { by_source: HashMap::new(), sweep_at: 0 }),
             memory: MemoryCounter::default(),
@@ -80,6 +83,24 @@ impl PermissionsCompiler {
         }
         self.generation += 1;
         true
+    }
+
+    /// Extends the denies for consuming `origin` to the subjects of a filter, to which the server copies
+    /// its messages (ADR 161). Returns `false` if nothing has changed.
+    pub fn add_origin(&mut self, copies: &[Symbol], origin: &crate::Origin) -> bool {
+        let is_new = self.copies.add(copies, origin);
+        self.generation += u64::from(is_new);
+        is_new
+    }
+
+    /// Returns the number of origins that [`Self::add_origin`] has added.
+    pub fn origins(&self) -> usize {
+        self.copies.origins()
+    }
+
+    /// Estimates the memory of those origins in bytes, which [`Self::memory`] does not include.
+    pub fn origins_memory(&self) -> usize {
+        self.copies.memory()
     }
 
     /// Estimates the memory of all permissions from this compiler that are still in use, in bytes.

@@ -16,6 +16,7 @@
 //! permissions    the compiled permissions of one client, checked on every request
 //! rule           one compiled grant, and the limit on the work of one check
 //! compiler       the rules and stream filters that the clients of a tenant share
+//! copies         extends denies to the subjects of the server's own copies
 //! cost           the memory and the steps of compiled grants, and their limits in a tenant
 //! memory         estimates of memory, and the count of compiled permissions
 //! credential     stored passwords, tokens and nkeys
@@ -31,6 +32,7 @@ mod account_user;
 mod ban;
 mod change;
 mod compiler;
+mod copies;
 mod cost;
 mod credential;
 mod edit;
@@ -55,6 +57,7 @@ pub use account_user::{AccountUser, QueuePermission, ResponsePermission};
 pub use ban::{Ban, BanError, BanTarget, Bans, IpNet};
 pub use change::{Change, ChangeError, Grantee};
 pub use compiler::PermissionsCompiler;
+pub use copies::Origin;
 pub use cost::CheckCost;
 pub use credential::{
     Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, check_new_password,

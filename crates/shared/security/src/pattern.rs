@@ -102,7 +102,7 @@ pub enum PatternError {
 }
 
 /// One character of a filter, or one of its wildcards.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Symbol {
     /// A literal byte.
     Byte(u8),

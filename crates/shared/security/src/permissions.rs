@@ -405,7 +405,7 @@ impl<'a> PermissionsBuilder<'a> {
         self.permissions.kinds[kind as usize].deny.extend(globs.map(rule));
     }
 
-    /// Adds the denies for subjects that denies for streams imply, and computes the bit sets.
+    /// Adds the denies for subjects that denies for streams and for the origins of copies imply, and computes the bit sets.
     pub(crate) fn finish(self) -> Permissions {
         let mut permissions = self.permissions;
         permissions.is_sync_service = self.user == SYNC_USER;
@@ -413,6 +413,9 @@ impl<'a> PermissionsBuilder<'a> {
             let kinds = &mut permissions.kinds;
             let implied = compiler.implied_denies(&kinds[ResourceKind::Stream as usize].deny);
             kinds[ResourceKind::Subject as usize].deny.extend(implied);
+            let inherited =
+                compiler.copies.inherited_denies(|kind| kinds[kind as usize].deny.iter());
+            kinds[ResourceKind::Subject as usize].deny.extend(inherited);
 
             let memory = permissions.own_memory();
             permissions.charge = compiler.charge(memory);
@@ -726,6 +729,11 @@ impl Permissions {
         }
         let is_too_long = self.is_name_too_long(action, kind, name);
         self.matching_rule(Effect::Deny, action, kind, name, is_too_long).is_some()
+    }
+
+    /// Returns `true` if a grant denies consuming a part of one of these origins.
+    pub fn denies_origins(&self, origins: &[crate::Origin]) -> bool {
+        crate::copies::is_any_denied(origins, |kind| self.rules(Effect::Deny, kind))
     }
 
     /// Returns `true` if a grant denies `action` on a named exchange for the routing key or binding

@@ -45,7 +45,8 @@ pub(crate) struct Rule {
     /// The actions of the grant, and those that it implies.
     pub(crate) actions: Actions,
     pub(crate) glob: Glob,
-    /// The filters of the streams that a deny names, whose subjects it also denies (ADR 38).
+    /// The further subjects that a deny covers: those of the streams that it names (ADR 38), or those
+    /// of the copies of its data (ADR 161).
     pub(crate) captured: Vec<Arc<[Glob]>>,
     pub(crate) source: Arc<str>,
 }

@@ -32,8 +32,8 @@ use model::render;
 use model::sharded::ShardedMap;
 use model::subject::Subject;
 use security::{
-    AccessPolicy, Action, Bans, CheckCost, Grantee, Identity, Permissions, PermissionsCompiler,
-    Quota, ResourceKind,
+    AccessPolicy, Action, Bans, CheckCost, Grantee, Identity, Origin, Permissions,
+    PermissionsCompiler, Quota, ResourceKind,
 };
 
 use self::login::Membership;
@@ -335,6 +335,8 @@ pub(crate) struct Authorizer {
     restricted: AtomicUsize,
     /// A copy of the state's field, readable without the lock.
     any_consume_deny: AtomicBool,
+    /// A copy of the memory of the origins of copies in bytes, readable without the lock.
+    origins_memory: AtomicUsize,
     inboxes: Inboxes,
     bans: RwLock<Bans>,
     /// Whether any ban exists, readable without the lock.
@@ -363,6 +365,7 @@ impl Authorizer {
             epoch: AtomicU64::new(0),
             restricted: AtomicUsize::new(0),
             any_consume_deny: AtomicBool::new(false),
+            origins_memory: AtomicUsize::new(0),
             inboxes: Inboxes::default(),
             bans: RwLock::default(),
             any_bans: AtomicBool::new(false),
@@ -454,6 +457,36 @@ impl Authorizer {
     /// Reverses [`Self::add_streams`] for a deleted stream.
     pub(crate) fn remove_stream(&self, name: &[u8]) -> Option<AffectedConnections> {
         self.change_captures(|captures| captures.compiler.set_captures(name, &[]))
+    }
+
+    /// Extends the denies for some origins to the subjects of their copies. Returns the affected
+    /// connections, or `None` if all origins were known.
+    pub(crate) fn add_origins<'a>(
+        &self,
+        origins: impl Iterator<Item = (&'a Filter, Origin)>,
+    ) -> Option<AffectedConnections> {
+        let affected = self.write(|state| {
+            let compiler = &mut state.captures.compiler;
+            let new =
+                origins.filter(|(copies, origin)| compiler.add_origin(&symbols(copies), origin));
+            let new: Vec<_> = new.map(|(_, origin)| origin).collect();
+            self.origins_memory.store(compiler.origins_memory(), Ordering::Relaxed);
+
+            let policy = state.policy.clone();
+            (!new.is_empty()).then(|| state.set_policy(policy, ChangeCause::Origins(&new)))
+        })?;
+        self.epoch.fetch_add(1, Ordering::Release);
+        Some(affected)
+    }
+
+    /// Returns the number of origins that [`Self::add_origins`] has added.
+    pub(crate) fn origins(&self) -> usize {
+        self.read(|state| state.captures.compiler.origins())
+    }
+
+    /// Estimates the memory of those origins in bytes. It is long-lived, unlike [`Self::memory`].
+    pub(crate) fn origins_memory(&self) -> usize {
+        self.origins_memory.load(Ordering::Relaxed)
     }
 
     fn change_captures(

@@ -841,6 +841,7 @@ impl TenantState {
                     cx.reject(reply_to, error);
                 }
             }
+            StreamRequest::InheritDenies(request) => streams.inherit_denies(cx, reply_to, &request),
             StreamRequest::ListMoves => self.list_moves(cx, reply_to),
         }
     }

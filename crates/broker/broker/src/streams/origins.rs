@@ -18,7 +18,7 @@ use crate::routing::target::is_queue_stream;
 /// Maximum number of sources that the search for the origin of copies examines.
 const ORIGINS_MAX: usize = 4_096;
 /// Maximum number of former origins per stream. At the limit, every deny for a stream, queue or exchange applies.
-const FORMER_ORIGINS_MAX: usize = 256;
+pub(super) const FORMER_ORIGINS_MAX: usize = 256;
 /// Maximum number of filters for the subjects of a stream queue. At the limit, every deny for a subject applies.
 const INPUT_FILTERS_MAX: usize = 64;
 

@@ -100,6 +100,7 @@ cases! {
     ];
     Request::Stream(StreamRequest::Alter(_) | StreamRequest::Move(_))
         => alter_is_accounted: [alter];
+    Request::Stream(StreamRequest::InheritDenies(_)) => inherit_denies_is_accounted: [copy_origins];
     Request::Stream(StreamRequest::Delete(_))
     | Request::Queue(QueueRequest::Delete(_)) => delete_is_accounted: [delete];
     Request::Queue(QueueRequest::Bind(_))

@@ -529,6 +529,14 @@ pub fn alter(step: &mut Step<'_>) -> Sent {
     })))
 }
 
+pub fn copy_origins(step: &mut Step<'_>) -> Sent {
+    let name = step.name(SHORT_STRING);
+    let tokens = ["copies", str::from_utf8(&name).unwrap()];
+    let subject = model::subject::Subject::from_tokens(tokens).unwrap();
+    let originals = vec![broker_api::Original::Queue(name)];
+    send(StreamRequest::InheritDenies(Box::new(broker_api::InheritDenies { subject, originals })))
+}
+
 pub fn delete(step: &mut Step<'_>) -> Sent {
     step.prepare(declare_queue(step, false));
     let name = step.name(SHORT_STRING);

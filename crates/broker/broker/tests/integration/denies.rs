@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use broker::Change;
 use broker_api::{
-    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, Notice, PurgeSelector, PurgeStream,
-    QueueOptions, QueueRequest, Reply, Request, Retention, StreamRequest, WriteRequest,
+    BindTarget, Binding, ConnId, DeadLetter, Declare, Delete, InheritDenies, Notice, Original,
+    PurgeSelector, PurgeStream, QueueOptions, QueueRequest, Reply, Request, Retention,
+    SessionRequest, StreamRequest, WriteRequest,
 };
 use model::record::{Address, DeliveryGuarantee, Exchange};
 use security::{Action, Decision, Identity, ResourceKind};
@@ -348,4 +349,56 @@ fn route_from_a_denied_exchange_cannot_be_removed() {
         assert!(is_permission_denied(broker.request(ada, request).as_ref()));
     }
     assert!(!is_permission_denied(broker.request(ada, delete("other")).as_ref()));
+}
+
+fn inherit_denies(broker: &mut TestBroker, subject: &str, originals: Vec<Original>) {
+    let subject = subscription(1, subject, false).filter.as_literal().unwrap();
+    let request = StreamRequest::InheritDenies(Box::new(InheritDenies { subject, originals }));
+    let reply = broker.request(conn(8), request);
+    assert!(matches!(reply, Some(Reply::Done)), "{reply:?}");
+    broker.run_until_idle();
+}
+
+fn can_subscribe(broker: &mut TestBroker, client: ConnId, subject: &str) -> bool {
+    let subscribe = SessionRequest::Subscribe(subscription(1, subject, false));
+    !is_permission_denied(broker.request(client, subscribe).as_ref())
+}
+
+#[test]
+fn deny_covers_the_copies_of_its_data_at_once_and_after_a_restart() {
+    for (grant, is_denied) in [
+        ("deny consume subject pay/x", true),
+        ("deny consume stream payroll", true),
+        ("deny consume queue q", true),
+        ("deny consume subject other/**", false),
+        ("deny publish subject pay/**", false),
+    ] {
+        let (mut broker, ada) = setup();
+        deny(&mut broker, &[grant]);
+        assert!(can_subscribe(&mut broker, ada, "dead/a"));
+
+        let payroll = Original::Stream(bytes("payroll"), Vec::new());
+        inherit_denies(&mut broker, "dead/a", vec![payroll, Original::Queue(bytes("q"))]);
+        assert_eq!(can_subscribe(&mut broker, ada, "dead/a"), !is_denied, "{grant}");
+
+        let mut broker = broker.restarted();
+        assert!(broker.set_authenticated(ada, Identity::builtin("ada")));
+        assert_eq!(can_subscribe(&mut broker, ada, "dead/a"), !is_denied, "{grant}");
+        assert!(can_subscribe(&mut broker, ada, "dead/b"), "{grant}");
+    }
+}
+
+#[test]
+fn every_deny_covers_further_copies_when_the_origins_are_too_many() {
+    let (mut broker, ada) = setup();
+    for subject in 0..16 {
+        let queues = (0..256).map(|number| Original::Queue(number.to_string().into()));
+        inherit_denies(&mut broker, &format!("first/{subject}"), queues.collect());
+    }
+    inherit_denies(&mut broker, "further/a", vec![Original::Queue(bytes("q"))]);
+    assert!(can_subscribe(&mut broker, ada, "further/a"));
+
+    deny(&mut broker, &["deny consume subject other/**"]);
+    assert!(!can_subscribe(&mut broker, ada, "further/a"));
+    assert!(can_subscribe(&mut broker, ada, "first/0"));
 }

@@ -102,6 +102,7 @@ matrix! {
         |it| StreamRequest::Move(MovePartition { stream: bytes(it), partition: 0, to: None });
     Request::Stream(StreamRequest::Alter(_)) => alter stream, alter;
     Request::Stream(StreamRequest::Delete(_)) => delete stream, |it| StreamRequest::Delete(name(it));
+    Request::Stream(StreamRequest::InheritDenies(_)) => publish subject, inherit_denies;
     Request::Stream(StreamRequest::Describe { .. }) => describe stream, describe;
     Request::Session(SessionRequest::Subscribe(_)) => consume subject,
         |it| SessionRequest::Subscribe(subscription(1, it, false));
@@ -138,6 +139,11 @@ fn to_subject(subject: &str) -> Publish {
 
 fn to_queue(queue: &'static str) -> Publish {
     Publish { to: Address::Queue(bytes(queue)), ..to_subject("unused") }
+}
+
+fn inherit_denies(subject: &'static str) -> StreamRequest {
+    let subject = filter(subject).as_literal().unwrap();
+    StreamRequest::InheritDenies(broker_api::InheritDenies { subject, originals: vec![] }.into())
 }
 
 fn atomic(queue: &'static str) -> WriteRequest {

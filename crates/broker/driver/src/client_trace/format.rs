@@ -170,6 +170,7 @@ fn stream_request(request: &StreamRequest) -> String {
         StreamRequest::Declare(stream) => format!("declare stream {}", text(&stream.name)),
         StreamRequest::DeclareView(view) => format!("declare view {}", text(&view.name)),
         StreamRequest::Move(request) => format!("move a partition of {}", text(&request.stream)),
+        StreamRequest::InheritDenies(request) => format!("prepare copies to {}", request.subject),
         StreamRequest::ListMoves => "list moves".to_owned(),
         StreamRequest::AddPartitions(add) => {
             format!("add partitions to stream {}", stream(&add.stream))

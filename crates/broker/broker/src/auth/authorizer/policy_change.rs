@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use security::{AccessPolicy, Action, Identity, Permissions, Quota, ResourceKind};
+use security::{AccessPolicy, Action, Identity, Origin, Permissions, Quota, ResourceKind};
 
 use super::login::{can_select_tenant, has_grant_in_tenant};
 use super::{AffectedConnections, AuthState, ConnectedUser, ConnectionAuth, intern, is_restricted};
@@ -12,11 +12,13 @@ use crate::auth::principal::Principal;
 
 /// The reason for compiling permissions again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ChangeCause {
+pub(super) enum ChangeCause<'a> {
     /// Users, roles or quotas have changed.
     Policy,
     /// The denies for streams may now stand for other subjects.
     Captures,
+    /// The denies for these origins now cover the subjects of further copies.
+    Origins(&'a [Origin]),
 }
 
 /// Finds the connections that a change cannot affect. Most changes concern few users, and all
@@ -27,7 +29,7 @@ struct ChangeScope<'a> {
     /// The edited users, or `None` if the change is not known to be limited to them.
     edited_users: Option<HashSet<Arc<str>>>,
     has_new_default_quota: bool,
-    cause: ChangeCause,
+    cause: ChangeCause<'a>,
 }
 
 impl ChangeScope<'_> {
@@ -39,6 +41,11 @@ impl ChangeScope<'_> {
         }
         // A deny for a stream also denies the subjects that the stream stores (captures).
         if self.cause == ChangeCause::Captures && permissions.has_any_deny(ResourceKind::Stream) {
+            return true;
+        }
+        if let ChangeCause::Origins(origins) = self.cause
+            && permissions.denies_origins(origins)
+        {
             return true;
         }
         match &self.edited_users {
@@ -53,7 +60,7 @@ impl AuthState {
     pub(super) fn set_policy(
         &mut self,
         policy: AccessPolicy,
-        cause: ChangeCause,
+        cause: ChangeCause<'_>,
     ) -> AffectedConnections {
         let connection_quota = self.tenant_quota(&policy).per_connection().or(self.default_quota);
         let mut affected = self.update_connections(&policy, connection_quota, cause);
@@ -100,7 +107,7 @@ impl AuthState {
         &mut self,
         new_policy: &AccessPolicy,
         connection_quota: Quota,
-        cause: ChangeCause,
+        cause: ChangeCause<'_>,
     ) -> AffectedConnections {
         let old_policy = &self.policy;
         let scope = ChangeScope {

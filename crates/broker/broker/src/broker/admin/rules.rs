@@ -6,7 +6,7 @@
 //! key = "secrets/" name of the rule    value = the secrets
 //! ```
 
-use broker_api::{ConnId, StreamRef};
+use broker_api::{ConnId, Original, StreamRef};
 use bytes::Bytes;
 use model::filter::Filter;
 use security::{Action, ChangeError};
@@ -17,6 +17,7 @@ use crate::broker::TenantBroker;
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_publish_filter;
 use crate::context::tables::{RULE_SECRETS, TableScanner, change_error, table, write_blocking};
+use crate::streams::copy_origins::origins_of;
 use crate::streams::gate::{self, Access};
 
 /// The stored form of a pipeline or connector.
@@ -81,6 +82,13 @@ impl TenantHandle {
         let access = Access::Read(std::slice::from_ref(filter));
         let permit = gate::authorize(&self.broker.lock().catalog, &permissions, stream, access);
         permit.map(drop).map_err(|denied| format!("{}, or consume subject {filter}", denied.0))
+    }
+
+    /// Returns `true` if a grant denies a client a part of these messages. A status must then quote none
+    /// of them (ADR 161).
+    pub fn denies_originals(&self, conn: ConnId, originals: &[Original]) -> bool {
+        let origins = origins_of(&self.broker.lock().catalog, originals);
+        self.broker.shared.authorizer.permissions(conn).denies_origins(&origins)
     }
 
     /// Returns the names of the streams that have captured some subjects of a filter earlier, and no

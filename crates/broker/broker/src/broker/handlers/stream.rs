@@ -11,6 +11,7 @@ pub(crate) mod add_partitions;
 pub(crate) mod alter;
 pub(crate) mod api;
 pub(crate) mod changelog;
+pub(crate) mod copies;
 pub(crate) mod expire;
 pub(crate) mod fetch;
 pub(crate) mod filter_view;

@@ -95,6 +95,7 @@ pub(crate) enum CopiedTable {
     RemovedStreams,
     Schemas,
     Captures,
+    CopyOrigins,
     Catalog,
 }
 

@@ -184,6 +184,8 @@ impl Shards {
                 change.keys.push((CopiedTable::RemovedStreams, key.clone()));
             } else if name == table::CAPTURES {
                 change.keys.push((CopiedTable::Captures, key.clone()));
+            } else if name == table::COPY_ORIGINS {
+                change.keys.push((CopiedTable::CopyOrigins, key.clone()));
             } else if name == table::CATALOG && StreamRow::name_in(key).is_some() {
                 let row = value.and_then(|value| StreamRow::decode(key, value.clone()).ok());
                 // Send the rows that the data shards copy. Also send every removal (`row` is

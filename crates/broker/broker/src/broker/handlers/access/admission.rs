@@ -68,11 +68,15 @@ pub(crate) fn account_request(
 impl StateMemory {
     /// Returns the long-lived memory of the components and the router in bytes.
     pub(crate) fn total(self, cx: &RequestContext<'_>) -> usize {
-        cx.shared.router.memory() + self.routing + self.cursors
+        self.all_routing(cx) + self.cursors
+    }
+
+    fn all_routing(self, cx: &RequestContext<'_>) -> usize {
+        cx.shared.router.memory() + cx.shared.authorizer.origins_memory() + self.routing
     }
 
     fn charge(self, cx: &RequestContext<'_>) {
-        let routing = cx.shared.router.memory() + self.routing;
+        let routing = self.all_routing(cx);
         cx.budget().set_long_lived(MemoryClass::Routing, routing as u64);
         cx.budget().set_long_lived(MemoryClass::Cursors, self.cursors as u64);
     }

@@ -341,6 +341,9 @@ impl PermissionHandler<'_> {
                 self.check_stream(permissions, Action::Alter, &stream)?;
                 check_administration(cx, conn, permissions, Action::Alter, b"cluster")
             }
+            StreamRequest::InheritDenies(copies) => {
+                check_publish_address(permissions, &Address::shared(copies.subject.clone()))
+            }
             // A listing is authorized per stream.
             StreamRequest::Describe { .. } | StreamRequest::ListMoves => Ok(()),
         }

@@ -51,6 +51,7 @@ use crate::event::EventKind;
 use crate::queues::placeholders::is_placeholder;
 use crate::request_context::RequestContext;
 use crate::routing::router::RouteTarget;
+use crate::streams::copy_origins;
 use crate::streams::registry::store_stream;
 
 impl TenantHandle {
@@ -282,6 +283,7 @@ impl TenantState {
         cx: &RequestContext<'_>,
     ) -> Result<(), OpenError> {
         cx.shared.authorizer.add_streams(self.catalog.streams().chain(self.catalog.filter_views()));
+        copy_origins::restore(&cx.shared.authorizer, &*cx.shared.engine)?;
         self.creators = Creators::restore(&*cx.shared.engine)?;
         for queue in self.catalog.queues() {
             let creators = self.policies.creators_of(

@@ -13,6 +13,7 @@ use storage::{LogId, Op, RetentionPolicy, WriteBatch, WriteMode};
 
 use crate::broker::borrow::StreamHandler;
 use crate::broker::handle::TenantHandle;
+use crate::broker::handlers::stream::copies::apply_copy_rows;
 use crate::broker::state::TenantState;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::{catalog_ops, table};
@@ -27,6 +28,7 @@ use crate::sharding::shards::placement::CatalogChange;
 use crate::sharding::shards::shard_channel::ShardChannelId;
 use crate::streams::StreamEvent;
 use crate::streams::compaction::remove_cleaner_state_op;
+use crate::streams::copy_origins::CopyRow;
 use crate::streams::measurement::{Measurement, MeasurementWaiter};
 use crate::streams::purge::PendingPurge;
 use crate::streams::registry::{StreamOrView, durability_of};
@@ -65,6 +67,7 @@ impl TenantHandle {
         let mut tables = vec![(CopiedTable::RemovedStreams, table::REMOVED_STREAMS)];
         tables.extend(schemas.map(|name| (CopiedTable::Schemas, name)));
         tables.push((CopiedTable::Captures, table::CAPTURES));
+        tables.push((CopiedTable::CopyOrigins, table::COPY_ORIGINS));
         tables.push((CopiedTable::Catalog, table::CATALOG));
         FeedSource { engine: self.broker.shared.engine.clone(), tables }
     }
@@ -245,6 +248,15 @@ impl StreamHandler<'_> {
                         .update(|router| router.captures.set_row(&key, value.as_deref()));
                     ops.push(row_op(table::CAPTURES, &key, value.as_deref()));
                 }
+            }
+            CopiedTable::CopyOrigins => {
+                // A home that has lost a row must not open the copies here, so none is removed.
+                let changed = differences(cx.engine(), table::COPY_ORIGINS, rows).into_iter();
+                let added = changed.filter(|(_, value)| value.is_some());
+                let added: Option<Vec<_>> = added.map(|(key, _)| CopyRow::decode(&key)).collect();
+                let Some(added) = added else { return false };
+                apply_copy_rows(cx, &added);
+                ops.extend(added.iter().map(CopyRow::op));
             }
             CopiedTable::Catalog => {
                 for (key, value) in differences(cx.engine(), table::CATALOG, rows) {
