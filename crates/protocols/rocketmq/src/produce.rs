@@ -1,8 +1,9 @@
 //! Stores normal, FIFO and delayed messages, and dead letters.
 
 use broker_api::{
-    Bookmark, Call, FindPartition, NewRecord, PartitionRef, Publish, PublishExtras, RequestError,
-    StreamViolation, WriteRecords, WriteTarget, Written,
+    Bookmark, Call, FindPartition, InheritDenies, NewRecord, Original, PartitionRef, Publish,
+    PublishExtras, Request, RequestError, StreamRequest, StreamViolation, WriteRecords,
+    WriteTarget, Written,
 };
 use bytes::Bytes;
 use model::limits::SizeLimit;
@@ -198,6 +199,19 @@ pub(crate) async fn send_to_queue(
     }
 }
 
+/// Makes the denies of the topics `from` cover a retry or dead-letter topic (ADR 161). It must precede
+/// each copy, because a group can begin to consume a topic at any time.
+pub(crate) async fn inherit_denies(client: &Client, to: &Topic, from: &[&str]) -> Result<()> {
+    // A client can claim any original topic, but a name that is not valid has no messages.
+    let streams = from.iter().filter_map(|name| topic::stream_of(name).ok());
+    let others = streams.filter(|(stream, _)| *stream != to.stream);
+    let originals = others.map(|(stream, _)| Original::Stream(stream, Vec::new())).collect();
+
+    let request = InheritDenies { subject: to.subject.clone(), originals };
+    let request = Request::Stream(StreamRequest::InheritDenies(Box::new(request)));
+    client.call(request).await.map(drop).map_err(|error| failed(client, to, &error))
+}
+
 /// Copies a message of topic `from` to the dead-letter topic of a group.
 pub(crate) async fn dead_letter(
     client: &Client,
@@ -206,7 +220,8 @@ pub(crate) async fn dead_letter(
     mut message: Message,
 ) -> Result<()> {
     let topic = topic::open(client, &[DEAD_LETTER_PREFIX, group].concat(), Some(1)).await?;
-    message.system.original_topic.get_or_insert_with(|| from.to_owned());
+    let original = message.system.original_topic.get_or_insert_with(|| from.to_owned());
+    inherit_denies(client, &topic, &[from, original]).await?;
     message.system.deliver_at_ms = None;
     message.system.delay_level = None;
 

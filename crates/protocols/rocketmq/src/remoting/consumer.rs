@@ -618,6 +618,7 @@ pub(super) async fn send_back(client: &Client, request: &Command) -> Result<Comm
     }
 
     let retry_topic = topic::open(client, &retry_topic, Some(1)).await?;
+    produce::inherit_denies(client, &retry_topic, &[&source_topic.name]).await?;
     produce::send(client, &retry_topic, message).await?;
     client.shared.count(Counter::Retried);
     Ok(success())

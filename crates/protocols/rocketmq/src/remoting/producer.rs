@@ -187,6 +187,10 @@ async fn retry(
     if message.system.retries > retries_max {
         return produce::dead_letter(client, group, &topic.name, message).await;
     }
+
+    if let Some(original) = &message.system.original_topic {
+        produce::inherit_denies(client, topic, &[original]).await?;
+    }
     client.shared.count(crate::shared::Counter::Retried);
     produce::send(client, topic, message).await.map(drop)
 }

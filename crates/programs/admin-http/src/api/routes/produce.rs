@@ -157,7 +157,7 @@ async fn produce(
 
 /// Returns the subject and the record that send a message of a consumer group again.
 #[cfg(feature = "standard")]
-fn copy_for_group(
+async fn copy_for_group(
     cx: &ApiContext,
     letter: &node::registry::protocols::GroupDeadLetter,
     to: Option<&Subject>,
@@ -169,9 +169,22 @@ fn copy_for_group(
         Some((only_subject(&stream).or_else(own).filter(is_captured)?, record))
     };
     let original = letter.for_original_topic();
+    if to.is_none()
+        && let Some((subject, record)) = letter.for_retry_topic().and_then(in_stream)
+    {
+        // The group can have given up on the message without a retry, which would have done this.
+        let streams = original.into_iter().map(|(stream, _)| stream);
+        let originals =
+            streams.map(|name| broker_api::Original::Stream(name, Vec::new())).collect();
+        let request = broker_api::InheritDenies { subject: subject.clone(), originals };
+        let request = broker_api::StreamRequest::InheritDenies(Box::new(request));
+        cx.request(broker_api::Request::Stream(request)).await?;
+        return Ok((subject, record));
+    }
+
     let copy = match to {
         Some(subject) => original.map(|(_, record)| (subject.clone(), record)),
-        None => letter.for_retry_topic().into_iter().chain(original).find_map(in_stream),
+        None => original.and_then(in_stream),
     };
     copy.ok_or_else(|| HttpError::not_found("topic", &letter.topic))
 }
@@ -181,7 +194,7 @@ async fn send_again(cx: &ApiContext, message: &Message, to: Option<&Subject>) ->
     let (subject, record) = match StoredLetter::of(message) {
         None => return Ok(false),
         #[cfg(feature = "standard")]
-        Some(StoredLetter::OfGroup(letter)) => copy_for_group(cx, &letter, to)?,
+        Some(StoredLetter::OfGroup(letter)) => copy_for_group(cx, &letter, to).await?,
         Some(StoredLetter::OfTask(_, _, rejected)) => {
             let Some(subject) = to.cloned().or_else(|| rejected.local_subject()) else {
                 let message = format!("{:?} is not a subject of this server", rejected.subject);
