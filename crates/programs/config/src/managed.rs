@@ -196,7 +196,8 @@ impl ManagedSettings {
             check_subjects(from, &allowed)?;
         }
 
-        allowed.push(format!("dead-letter/pipeline/{}", plan.definition().name));
+        allowed
+            .push(service::task::default_dead_letter_subject("pipeline", &plan.definition().name));
         plan.destinations().iter().try_for_each(|destination| match destination {
             Destination::Subjects(to) => check_subjects(to, &allowed),
             Destination::Queue(name) => Err(format!("the hub cannot use the queue {name}")),

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use model::subject::Subject;
 use pipeline::{BatchDefinition, Definition, Plan, SilenceDefinition, WindowDefinition};
-use service::task::{FilterSet, Input, Start, SubjectTemplate};
+use service::task::{FilterSet, Input, Start, SubjectTemplate, default_dead_letter_subject};
 
 use super::tables::{Table, TableKeys};
 use super::{Config, ConfigDuration, ConfigError, PipelineConfig};
@@ -205,7 +205,7 @@ fn template<T: TableKeys>(table: &Table<T>, to: &str) -> Result<SubjectTemplate,
 }
 
 fn dead_letter<T: TableKeys>(table: &Table<T>, text: &str) -> Result<Subject, ConfigError> {
-    let default = format!("dead-letter/{}/{}", T::NAME, table.values.name());
+    let default = default_dead_letter_subject(T::NAME, table.values.name());
     match spelling::subject(if text.is_empty() { &default } else { text }) {
         Ok(subject) if subject.is_private() || subject.is_inbox() => {
             Err(table.invalid("dead_letter", "the subject must not start with $ or _INBOX"))

@@ -48,7 +48,12 @@ impl ConnectorClient {
         let (slot, stored) = read_bookmark(&system, position_key(&definition, &monitor)).await?;
 
         Ok(Self {
-            dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
+            dead_letters: DeadLetters::new(
+                definition.dead_letter.clone(),
+                definition.destinations(),
+                system.clone(),
+                monitor.clone(),
+            ),
             hops: Hops::new(&server_id, &remote.addresses),
             client_id: remote.client_id.clone().unwrap_or_else(|| format!("{name}-{server_id}")),
             server_id,

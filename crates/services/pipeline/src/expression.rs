@@ -64,6 +64,8 @@ pub(crate) struct Expression {
     size: usize,
     /// `true` if it uses one of the [`PAYLOAD_VARIABLES`].
     pub(crate) reads_payload: bool,
+    /// `true` if it uses the payload, the key or the headers.
+    pub(crate) reads_content: bool,
 }
 
 impl Expression {
@@ -87,8 +89,9 @@ impl Expression {
         let size = size.map_err(|reason| format!("invalid CEL expression {source:?}: {reason}"))?;
 
         let reads_payload = PAYLOAD_VARIABLES.iter().any(|name| own.contains(name));
+        let reads_content = reads_payload || own.contains("key") || own.contains("headers");
         used.extend(own);
-        Ok(Self { source: source.to_owned(), root, size, reads_payload })
+        Ok(Self { source: source.to_owned(), root, size, reads_payload, reads_content })
     }
 
     fn evaluate(&self, scope: &Scope) -> Result<Value, Reason> {

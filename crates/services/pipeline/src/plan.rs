@@ -159,6 +159,11 @@ impl Plan {
         })
     }
 
+    /// Returns `true` if the name of a group can quote the payload, the key or a header of a record.
+    pub fn groups_by_content(&self) -> bool {
+        self.group_by.as_ref().is_some_and(|group_by| group_by.reads_content)
+    }
+
     /// Returns `true` if an expression uses the client id or the user of a record's sender.
     pub(crate) fn needs_sender(&self) -> bool {
         self.variables.contains("client_id") || self.variables.contains("user")

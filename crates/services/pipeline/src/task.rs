@@ -267,7 +267,12 @@ impl Attempt {
         let dead_letter_partition = find_partition(&system, &definition.dead_letter).await?;
 
         Ok(Self {
-            dead_letters: DeadLetters::new(definition.dead_letter.clone(), monitor.clone()),
+            dead_letters: DeadLetters::new(
+                definition.dead_letter.clone(),
+                plan.destinations(),
+                system.clone(),
+                monitor.clone(),
+            ),
             commits_dead_letters: dead_letter_partition.id == target.id,
             processor,
             decoder: PayloadDecoder::default(),
@@ -707,6 +712,8 @@ impl CopyTask for Attempt {
         let dead_letters = &self.dead_letters;
         if batch.has_separate_letters {
             dead_letters.publish(&self.client, std::mem::take(rejected)).await?;
+        } else if !rejected.is_empty() {
+            Box::pin(dead_letters.inherit_denies()).await?;
         }
         if self.plan.definition.retain {
             let retained = set_retained(&self.client, records).await;

@@ -59,7 +59,9 @@ mod trial_write;
 pub use bookmark::{BookmarkSlot, Commit, default_partition, encode_position};
 pub use copy_loop::{BATCH_BYTES_MAX, CopyTask, copy};
 pub use creator::{Creator, Destination, authorize_input};
-pub use dead_letter::{DeadLetters, Rejected, is_record_error};
+pub use dead_letter::{
+    DeadLetters, Rejected, default_dead_letter_subject, find_originals, is_record_error,
+};
 #[cfg(feature = "schemas")]
 pub use decoder::PayloadDecoder;
 #[cfg(not(feature = "schemas"))]

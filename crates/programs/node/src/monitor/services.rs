@@ -12,11 +12,14 @@ use mirror::{Hub, Site, SyncAlarms};
 use service::task::{GapAlarm, TaskAlarm};
 
 use super::{AlarmKind, AlarmSample, Alarms};
-use crate::registry::rules::Rules;
+use crate::registry::rules::{Rules, has_database_error};
 use crate::registry::services::RunningServices;
 
 /// Number of sites that an alarm names.
 const SITES_NAMED: usize = 10;
+/// The error that a site reports in place of the answer of a database.
+const DATABASE_ERROR_FOR_HUB: &str =
+    "failed to write to its database; `robust-ctl connector show` at the site has the cause";
 
 /// The services of one kernel. The references are weak, because a closed kernel must be freed.
 #[derive(Clone, Debug)]
@@ -76,6 +79,10 @@ pub(super) fn report_to_hub(kernels: &[WatchedServices], alarms: &Alarms) {
             // The hub gets no list of reasons.
             if status.state == StreamTaskState::Running {
                 status.error = monitor.missing_fields();
+            }
+            // The readers of the hub's status need no permission for the records of the site.
+            if has_database_error(&status) {
+                status.error = Some(DATABASE_ERROR_FOR_HUB.to_owned());
             }
             status
         });

@@ -569,7 +569,9 @@ impl Rules {
             let separator = if key.tenant.is_empty() { "" } else { " of tenant " };
             for alarm in rule.monitor.alarms() {
                 let mut name = format!("{key}{separator}{}", key.tenant);
-                if alarm == TaskAlarm::Silence {
+                // The readers of an alarm need no permission for the records, so it quotes none.
+                let can_name_groups = rule.plan().is_some_and(|plan| !plan.groups_by_content());
+                if alarm == TaskAlarm::Silence && can_name_groups {
                     name = format!("{} in {name}", silent_names(&rule.monitor.status()));
                 }
                 raised.push((alarm, name));
@@ -834,6 +836,12 @@ fn unavailable(error: impl fmt::Display) -> RuleError {
 
 fn of_file() -> RuleError {
     RuleError::Conflict("the configuration file defines it; change the file and restart".to_owned())
+}
+
+/// Returns `true` if the error of a rule can be the answer of a database, which can quote a row.
+pub fn has_database_error(status: &StreamTaskStatus) -> bool {
+    const DATABASE_SINKS: [&str; 3] = ["postgres_sink", "clickhouse_sink", "influxdb_sink"];
+    status.state == StreamTaskState::Retrying && DATABASE_SINKS.contains(&status.kind.as_str())
 }
 
 /// Names the groups of a pipeline that have become silent last.

@@ -3,14 +3,17 @@
 use std::sync::Arc;
 
 use crate::{LocalClient, PendingReply, now_ms};
-use broker_api::{AckLevel, Limit, Publish, Request, RequestError};
+use broker_api::{
+    AckLevel, InheritDenies, Limit, Original, Publish, Request, RequestError, StreamRequest,
+};
 use bytes::Bytes;
+use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, DeliveryGuarantee, Header, Properties, Record};
 use model::subject::Subject;
 use model::system_subjects::is_admin_subject;
 
-use crate::task::{Input, InputRecord, Reason, TaskError, TaskMonitor};
+use crate::task::{Destination, Input, InputRecord, Reason, TaskError, TaskMonitor, find_streams};
 
 /// The header with the reason. It is the first of those that a task adds.
 const REASON_HEADER: &str = "Robust-Error";
@@ -117,18 +120,84 @@ fn publish(client: &LocalClient, subject: Subject, record: Record) -> PendingRep
     client.send(Request::Publish(Publish { ack_level: AckLevel::Stored, ..publish }))
 }
 
+/// Returns the dead-letter subject of a task that names none. `noun` is `pipeline` or `connector`.
+pub fn default_dead_letter_subject(noun: &str, name: &str) -> String {
+    format!("dead-letter/{noun}/{name}")
+}
+
+/// Returns the messages that the dead letters and the status of a task can quote: those of its input,
+/// and those that it has failed to publish to its destinations. `system` is a privileged client.
+///
+/// # Errors
+///
+/// Fails like [`find_streams`].
+pub async fn find_originals(
+    system: &LocalClient,
+    input: Option<&Input>,
+    destinations: &[Destination],
+) -> Result<Vec<Original>, TaskError> {
+    let mut originals = Vec::new();
+    if let Some(input) = input {
+        for stream in find_streams(system, input).await? {
+            originals.push(Original::Stream(stream.name, input.filter.iter().cloned().collect()));
+        }
+    }
+
+    originals.extend(destinations.iter().map(|destination| match destination {
+        Destination::Subjects(filter) => Original::Subjects(filter.clone()),
+        Destination::Queue(name) => Original::Queue(name.clone().into()),
+    }));
+    Ok(originals)
+}
+
 /// The dead-letter subject of one task.
 #[derive(Debug)]
 pub struct DeadLetters {
     subject: Subject,
+    /// Everything to which the task can publish.
+    destinations: Vec<Destination>,
+    /// A privileged client.
+    system: Arc<LocalClient>,
     monitor: Arc<TaskMonitor>,
     log: LogThrottle,
 }
 
 impl DeadLetters {
-    /// Creates the dead-letter destination of the monitor's task.
-    pub fn new(subject: Subject, monitor: Arc<TaskMonitor>) -> Self {
-        Self { subject, monitor, log: LogThrottle::new(1) }
+    /// Creates the dead-letter destination of the monitor's task. `destinations` is everything to which
+    /// the task can publish, and `system` is from [`TaskMonitor::connect_system`].
+    pub fn new(
+        subject: Subject,
+        destinations: Vec<Destination>,
+        system: Arc<LocalClient>,
+        monitor: Arc<TaskMonitor>,
+    ) -> Self {
+        Self { subject, destinations, system, monitor, log: LogThrottle::new(1) }
+    }
+
+    /// Makes the denies of the task's records cover their dead letters (ADR 161). It must precede each
+    /// write of dead letters, because the input can have got further streams.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the broker cannot store that.
+    pub async fn inherit_denies(&self) -> Result<(), TaskError> {
+        // A subject that the task's author has named keeps its own grants.
+        if self.subject.as_bytes() != self.monitor.default_dead_letter_subject().as_bytes() {
+            return Ok(());
+        }
+
+        let input = self.monitor.input();
+        let mut originals =
+            find_originals(&self.system, input.as_ref(), &self.destinations).await?;
+        let own = Original::Subjects(Filter::literal(&self.subject));
+        originals.retain(|original| *original != own);
+
+        let request = InheritDenies { subject: self.subject.clone(), originals };
+        let request = Request::Stream(StreamRequest::InheritDenies(Box::new(request)));
+        let failed = |error| {
+            TaskError::failed(format!("protect the dead letters on {}", self.subject), error)
+        };
+        self.system.send(request).await.map(drop).map_err(failed)
     }
 
     /// Returns the subject.
@@ -228,6 +297,11 @@ impl DeadLetters {
         mut rejected: Vec<Rejected>,
     ) -> Result<(), TaskError> {
         self.drop_repeated(&mut rejected);
+        if rejected.is_empty() {
+            return Ok(());
+        }
+        Box::pin(self.inherit_denies()).await?;
+
         let send =
             |original: &Rejected| publish(client, self.subject.clone(), self.letter(original));
         let replies: Vec<PendingReply> = rejected.iter().map(send).collect();

@@ -23,8 +23,8 @@ use crate::task::reader::find_wanted_streams;
 use crate::task::stream_input::StreamPosition;
 use crate::task::{
     BookmarkSlot, Creator, Input, MissingFields, Rejected, ReplayInbox, Stage, Start, TaskAlarm,
-    TaskError, authorize_input, default_partition, encode_position, log_lost_position,
-    log_origin_gap,
+    TaskError, authorize_input, default_dead_letter_subject, default_partition, encode_position,
+    log_lost_position, log_origin_gap,
 };
 
 const FIRST_RETRY: Duration = Duration::from_millis(100);
@@ -113,6 +113,7 @@ struct Observed {
 pub struct TaskMonitor {
     context: ServiceContext,
     label: String,
+    default_dead_letter_subject: String,
     observed: Mutex<Observed>,
     log: LogThrottle,
     retry: Notify,
@@ -142,6 +143,7 @@ impl TaskMonitor {
         Arc::new(Self {
             context: context.for_tenant(&status.tenant),
             label: format!("{noun} {}", status.name),
+            default_dead_letter_subject: default_dead_letter_subject(noun, &status.name),
             observed: Mutex::new(Observed {
                 status,
                 cursor: None,
@@ -172,6 +174,11 @@ impl TaskMonitor {
     /// Returns the noun and the name, as in `pipeline alerts`.
     pub fn label(&self) -> &str {
         &self.label
+    }
+
+    /// Returns the subject that the server chooses for the dead letters, unless the definition names one.
+    pub(super) fn default_dead_letter_subject(&self) -> &str {
+        &self.default_dead_letter_subject
     }
 
     /// Returns the status, with the backlog of the last [`Self::measure`]. It quotes no record.

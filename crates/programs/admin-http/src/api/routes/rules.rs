@@ -9,10 +9,12 @@ use broker_api::{Message, StreamStatus};
 use config::{RuleText, spelling};
 use model::filter::Filter;
 use model::record::{Header, Record, Sender};
-use node::registry::rules::{Compiled, Rule, RuleError, RuleKey, RuleKind, Rules};
+use node::registry::rules::{
+    Compiled, Rule, RuleError, RuleKey, RuleKind, Rules, has_database_error,
+};
 use service::task::{
-    Input, InputRecord, Start, TaskError, authorize_input, check_merged_partitions, find_streams,
-    recent_messages, start_replay,
+    Input, InputRecord, Start, TaskError, authorize_input, check_merged_partitions, find_originals,
+    find_streams, recent_messages, start_replay,
 };
 use service::{Caller, LocalClient};
 
@@ -23,6 +25,9 @@ use super::search::ScanPermit;
 const SAMPLES_MAX: usize = 1_000;
 /// The size of the recent messages of a test beyond which older ones are left out, in bytes.
 const RECENT_BYTES_MAX: usize = 512 << 10;
+/// The error of a database sink for a caller who is denied its records.
+const WITHHELD_ERROR: &str = "the error can quote records that a grant denies you; ask a user who \
+                              can consume them, or read the server's log";
 
 pub(super) fn rules(cx: &ApiContext) -> ApiResult<Arc<Rules>> {
     Ok(cx.services()?.running.rules.clone())
@@ -55,14 +60,44 @@ pub(super) async fn status(cx: &ApiContext, rule: &Rule) -> Json<StreamTaskStatu
     Json(StreamTaskStatus { definition: rule.definition(), ..listed_status(cx, rule).await })
 }
 
-/// Returns the status with a current backlog, and with the examples that the caller may see.
+/// Returns the status with a current backlog, and with the parts of records that the caller may see.
 async fn listed_status(cx: &ApiContext, rule: &Rule) -> StreamTaskStatus {
     rule.monitor.measure().await;
-    let status = rule.monitor.status();
-    if !status.reasons.is_empty() && Box::pin(can_read_dead_letters(cx, rule)).await {
-        return rule.monitor.status_with_examples();
+    let mut status = rule.monitor.status();
+    let has_quoting_error = has_database_error(&status);
+    if status.reasons.is_empty() && status.silent_groups.is_empty() && !has_quoting_error {
+        return status;
+    }
+
+    if Box::pin(is_denied_records(cx, rule)).await {
+        status.silent_groups.clear();
+        if has_quoting_error {
+            status.error = Some(WITHHELD_ERROR.to_owned());
+        }
+    } else if Box::pin(can_read_dead_letters(cx, rule)).await {
+        status = rule.monitor.status_with_examples();
     }
     status
+}
+
+/// Returns `true` if a grant denies the caller some of the records that a rule reads or writes. Its
+/// status is a copy, which the denies of the originals cover (ADR 161).
+async fn is_denied_records(cx: &ApiContext, rule: &Rule) -> bool {
+    let permissions = &Caller::of(cx.client()).permissions;
+    if !permissions.denies_origins(&[security::Origin::Unknown]) {
+        return false;
+    }
+
+    // The caller has some deny, which counts unless the records of the rule can be compared with it.
+    let is_own_tenant = rule.key.tenant == **cx.broker().tenant();
+    if is_own_tenant
+        && let Some((_, destinations)) = rule.outputs()
+        && let Ok(system) = system_client(cx)
+        && let Ok(originals) = find_originals(&system, rule.input(), &destinations).await
+    {
+        return cx.with_handle(|handle, conn| handle.denies_originals(conn, &originals));
+    }
+    true
 }
 
 /// Returns `true` if the caller can consume the dead letters of a rule. A denial is not audited,
