@@ -145,6 +145,23 @@ def test_task_has_partial_results_a_question_and_an_end(target, api, token):
     assert status_of(target, url, last_id=reader.last_id) == 204
 
 
+def test_ticket_reveals_no_exception_of_a_worker(target, api, token):
+    with AgentClient(target.server, token=target.tokens["admin"]) as client:
+        client.register(token)
+        task_id = client.submit(token)
+        reply_to = client.take(f"agent.{token}")["reply_to"]
+        client.ok(reply_to, {"step": "draft", "failure": "key=first"})
+        with EventReader(target.server, ticket(api, task=task_id)) as visitor:
+            state = visitor.next()
+            client.ok(reply_to, {"error": "key=second", "metadata": {"trace": "key=third"}})
+            *states, end = iter(visitor.next, None)
+    assert (state.data["step_retries"], end.data["state"]) == (1, "failed")
+    assert "key=" not in json.dumps([event.data for event in (state, *states, end)])
+
+    with EventReader(target.server, f"agent-tasks/{task_id}", api.headers) as caller:
+        assert json.dumps(caller.next().data).count("key=") == 3
+
+
 @pytest.mark.single_node("it restarts the server")
 def test_task_reports_the_partial_results_that_a_crash_has_lost(own_server):
     with AgentClient(own_server) as client:

@@ -11,6 +11,8 @@
 //! The server stores no ticket. Each is valid on all nodes and after a restart, and ends with its token.
 
 use admin_api::Code;
+#[cfg(feature = "standard")]
+use axum::http::{HeaderMap, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -23,6 +25,13 @@ use super::{ApiResult, HttpError};
 
 /// The start of the `Authorization` header to which the listener moves the ticket of a URL.
 pub(super) const SCHEME: &str = "Ticket ";
+
+/// Returns `true` if a request has a ticket in place of credentials. A cluster forwards the header.
+#[cfg(feature = "standard")]
+pub(super) fn is_presented(headers: &HeaderMap) -> bool {
+    let authorization = headers.get(header::AUTHORIZATION);
+    authorization.is_some_and(|value| value.as_bytes().starts_with(SCHEME.as_bytes()))
+}
 
 /// The events that a ticket gives access to. They are signed, but are a part of the URL.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! The id of an event is the number of the next partial result, or `end` for the last event.
 
-use admin_api::TaskState;
+use admin_api::{AgentTask, TaskState};
 use axum::http::HeaderMap;
 use axum::response::IntoResponse as _;
 use mq9::agents::{Agents, TaskHandle};
@@ -13,8 +13,11 @@ use super::mailboxes::failed;
 use super::prelude::*;
 use crate::api::ndjson::HEARTBEAT_INTERVAL;
 use crate::api::sse::{self, Events, Source};
+use crate::api::ticket;
 
 const END_ID: &str = "end";
+/// The reason of a failed task for a reader with a ticket.
+const FAILURE_FOR_TICKET: &str = "the task has failed; its caller can read the error";
 
 /// The position of a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,13 +43,16 @@ pub(super) async fn follow(cx: ApiContext, id: &str, headers: &HeaderMap) -> Api
     if position == Position::Ended {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let reader = TaskReader { agents, task, position, reported: None, has_backlog: true };
+    let has_ticket = ticket::is_presented(headers);
+    let reader =
+        TaskReader { agents, task, has_ticket, position, reported: None, has_backlog: true };
     Ok(sse::respond(cx, Events::opening(), reader))
 }
 
 struct TaskReader {
     agents: Agents,
     task: TaskHandle,
+    has_ticket: bool,
     position: Position,
     /// The [`TaskHandle::last_change`] that the reader has got on this connection.
     reported: Option<(TaskState, u64)>,
@@ -81,6 +87,22 @@ impl Source for TaskReader {
 }
 
 impl TaskReader {
+    /// Returns the task as the reader may see it.
+    fn snapshot(&self) -> AgentTask {
+        let mut task = self.task.snapshot();
+        if !self.has_ticket {
+            return task;
+        }
+
+        // A ticket is for a visitor, and an exception of a worker can contain a key (ADR 161).
+        task.last_step_error = None;
+        if task.state == TaskState::Failed {
+            task.error = Some(FAILURE_FOR_TICKET.to_owned());
+            task.result_metadata = None;
+        }
+        task
+    }
+
     /// Adds the events that are due, and returns the position after them.
     fn read(&mut self, mut next_partial: u64, events: &mut Events) -> ApiResult<Position> {
         // A question or a result follows the partial results, and any other state precedes them.
@@ -106,7 +128,7 @@ impl TaskReader {
         self.has_backlog = next_partial < kept.end;
         if !self.has_backlog && state.is_finished() {
             events.set_id(END_ID);
-            events.push("end", &self.task.snapshot())?;
+            events.push("end", &self.snapshot())?;
             return Ok(Position::Ended);
         }
         if !self.has_backlog {
@@ -119,7 +141,7 @@ impl TaskReader {
     fn report_state(&mut self, events: &mut Events) -> ApiResult<()> {
         let change = self.task.last_change();
         if self.reported.replace(change) != Some(change) {
-            events.push("state", &self.task.snapshot())?;
+            events.push("state", &self.snapshot())?;
         }
         Ok(())
     }
