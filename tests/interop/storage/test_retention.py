@@ -13,10 +13,12 @@ from confluent_kafka.admin import (
     NewTopic,
     OffsetSpec,
 )
+from nats.js.api import StreamSource
 
 from harness.api import Api
 from harness.kafka import finish, java
 from harness.mqtt import V5, V311, Client, properties
+from harness.nats import with_nats
 from harness.servers import start_server
 from harness.waiting import TIMEOUT, wait_until
 
@@ -279,6 +281,22 @@ def test_rejection_and_memory_metrics_are_exported(configured):
     assert status == 200
     for name in ("robust_publishes_rejected_total", "robust_memory_used_bytes", "robust_memory_budget_bytes"):
         assert name in page, name
+
+
+def test_interest_stream_keeps_the_record_that_a_source_cannot_store(own_server):
+    api = Api(own_server)
+    stream = {"filters": ["orders/#"], "settings": {"retention_policy": "interest"}}
+    assert api.request("PUT", "streams/orders", stream)[0] == 201
+    with Client(own_server.address("mqtt")) as publisher:
+        publisher.publish("orders/new", b"too large" * 200, 1)
+        publisher.publish("orders/new", b"copied", 1)
+
+    async def create_copy(client):
+        await client.jetstream().add_stream(name="copy", max_msg_size=500, sources=[StreamSource("orders")])
+
+    with_nats(own_server.address("nats"), create_copy)
+    wait_until(lambda: api.get("streams/orders")["records"] < 2, "the copied record is deleted")
+    assert api.get("streams/orders")["records"] == 1
 
 
 def test_interest_stream_keeps_the_records_that_its_sessions_skip(own_server):

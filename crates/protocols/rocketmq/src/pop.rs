@@ -364,7 +364,7 @@ async fn take(
         let stored = StoredMessage::of(&topic.stream, queue, offset, &message.record);
         if !pop.filter.matches(&stored.message) {
             client.shared.count(Counter::Filtered);
-            settle_oneway(client, name.clone(), offset, AckOutcome::Processed);
+            settle_oneway(client, name.clone(), offset, AckOutcome::Skipped);
             taken.has_skipped = true;
         } else if record.deliveries > deliveries_max {
             out_of_retries.push(stored);

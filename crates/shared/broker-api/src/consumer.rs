@@ -372,6 +372,10 @@ pub enum AckOutcome {
     InProgress,
     /// The record cannot be processed and is not redelivered. Contains the client's reason.
     Terminated(Bytes),
+    /// The server has dropped the record on its way to the application, for example with a filter.
+    /// Acts as [`Self::Processed`], except that the record still waits for a first reader
+    /// ([`crate::Retention::keep_unread`]).
+    Skipped,
 }
 
 /// The reply that describes consumers.

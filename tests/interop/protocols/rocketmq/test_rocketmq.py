@@ -208,6 +208,20 @@ def test_simple_consumer_receives_from_every_queue_and_filters(robustmq, remotin
     assert [one.delivery_attempt for one in found] == [1] * 4
 
 
+def test_filter_leaves_the_records_of_other_tags_in_an_interest_stream(robustmq, remoting, token):
+    api = Api(robustmq)
+    stream = {"filters": [token], "settings": {"retention_policy": "interest"}}
+    assert api.request("PUT", f"streams/{token}", stream)[0] == 201
+    for tag in ("order", "refund"):
+        assert remoting.send(token, tag.encode(), {"TAGS": tag})["code"] == 0
+
+    with simple_consumer(robustmq.address(GRPC), token, token, rocketmq.FilterExpression("refund")) as consumer:
+        [refund] = receive(consumer, 1)
+        consumer.ack(refund)
+    wait_until(lambda: api.get(f"streams/{token}")["records"] < 2, "the refund is deleted")
+    assert api.get(f"streams/{token}")["records"] == 1
+
+
 def send_in_groups(server, topic, names):
     """Sends each name in the message group of its first letter. The Kafka producer does that in one batch."""
     sender = confluent_kafka.Producer(kafka_config(server))

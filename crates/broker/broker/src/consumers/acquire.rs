@@ -427,6 +427,7 @@ impl SharedConsumers {
                     AckOutcome::Processed | AckOutcome::Terminated(_) => {
                         consumer.settle(offset, &mut effects)
                     }
+                    AckOutcome::Skipped => consumer.skip(offset, &mut effects),
                     AckOutcome::Retry(delay_ms) => {
                         consumer.acks.set_deadline(offset, add_ms(clock_ms, *delay_ms));
                         needs_round = true;

@@ -42,6 +42,8 @@ pub(super) struct Effects {
     pub(super) is_changed: bool,
     /// The offsets that were delivered and are now settled.
     pub(super) settled: Vec<Range<u64>>,
+    /// The offsets that were delivered, but that no application has received.
+    pub(super) skipped: Vec<Range<u64>>,
     /// The offsets that the position has passed, and that can include undelivered records.
     pub(super) passed: Range<u64>,
     pub(super) advisories: Vec<ConsumerAdvisory>,
@@ -197,7 +199,8 @@ impl Consumer {
 
     /// Returns `true` if the consumer's acknowledgement ends a record's wait for its first reader.
     pub(super) fn is_durable_reader(&self) -> bool {
-        self.config.is_stored && !self.config.is_ephemeral
+        let config = &self.config;
+        config.is_stored && !config.is_ephemeral && config.ack_policy != AckPolicy::None
     }
 
     pub(super) fn push_config(&self) -> Option<&PushConfig> {
@@ -487,6 +490,10 @@ impl Consumer {
                 let terminated = Some(AdvisoryKind::Terminated(reason));
                 return Ok(self.settle_acknowledged(cx, offset, record, terminated, effects));
             }
+            AckOutcome::Skipped => {
+                self.skip(offset, effects);
+                return Ok(self.config.is_ordered_by_key);
+            }
             AckOutcome::Retry(delay_ms) => add_ms(clock_ms, delay_ms),
             AckOutcome::InProgress => {
                 self.ack_deadline(clock_ms, record.map_or(1, |record| record.deliveries))
@@ -599,6 +606,14 @@ impl Consumer {
     pub(super) fn settle(&mut self, offset: u64, effects: &mut Effects) {
         if self.acks.remove(offset).is_some() {
             effects.settle(offset);
+            self.raise_floor(offset, effects);
+        }
+    }
+
+    /// Removes an unsettled record that no application has received.
+    pub(super) fn skip(&mut self, offset: u64, effects: &mut Effects) {
+        if self.acks.remove(offset).is_some() {
+            effects.skipped.push(offset..offset + 1);
             self.raise_floor(offset, effects);
         }
     }

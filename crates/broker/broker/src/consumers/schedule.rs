@@ -571,14 +571,15 @@ impl SharedConsumers {
         if effects.is_changed && is_stored {
             must_schedule_flush = partition.changed.insert(id);
         }
-        let has_released = !effects.settled.is_empty() || !effects.passed.is_empty();
+        let has_settled = !effects.settled.is_empty() || !effects.skipped.is_empty();
         match partition.rules.consumption {
             // A work queue keeps the records that were only passed.
-            Consumption::WorkQueue if !effects.settled.is_empty() => {
+            Consumption::WorkQueue if has_settled => {
                 must_schedule_flush |= partition.removable.is_empty();
                 partition.removable.extend(effects.settled);
+                partition.removable.extend(effects.skipped);
             }
-            Consumption::Interest if has_released => {
+            Consumption::Interest if has_settled || !effects.passed.is_empty() => {
                 let ends_wait = partition.rules.keeps_unread && consumer.is_durable_reader();
                 // Other consumers can still need these records, which the scan finds out.
                 for offsets in effects.settled {
@@ -587,6 +588,7 @@ impl SharedConsumers {
                     }
                     partition.queue_scan(offsets);
                 }
+                effects.skipped.into_iter().for_each(|offsets| partition.queue_scan(offsets));
                 partition.queue_scan(effects.passed);
                 self.schedule_scan(cx, log);
             }

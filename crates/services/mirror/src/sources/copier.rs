@@ -233,6 +233,8 @@ struct Delivery<T> {
     records: Vec<OriginRecord>,
     /// The acknowledgements and answers that are sent once all records are stored.
     receipts: Vec<T>,
+    /// The ascending offsets of the records that were passed without a copy.
+    skipped: Vec<u64>,
     /// Maximum number of records of the next chunk.
     chunk_records_max: usize,
     /// `true` if the origin can have removed its oldest records before the source read them.
@@ -312,6 +314,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
             delivery: Delivery {
                 records: Vec::new(),
                 receipts: Vec::new(),
+                skipped: Vec::new(),
                 chunk_records_max: usize::MAX,
                 can_be_overtaken: false,
                 was_behind: false,
@@ -380,6 +383,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         self.delivery = Delivery {
             records,
             receipts,
+            skipped: Vec::new(),
             chunk_records_max,
             can_be_overtaken,
             was_behind,
@@ -512,7 +516,7 @@ impl<'a, R: Reader> SourceTask<'a, R> {
         let active = Some(Instant::now());
         *lock(&self.copier.state.progress) = Progress { lag, active, error: None };
         for receipt in std::mem::take(&mut self.delivery.receipts) {
-            self.reader.settle(&self.consumer.name, receipt);
+            self.reader.settle(&self.consumer.name, receipt, &self.delivery.skipped);
         }
 
         let has_caught_up = self.delivery.is_idle || (self.delivery.was_behind && lag == 0);
@@ -640,7 +644,10 @@ impl<R: Reader> CopyTask for SourceTask<'_, R> {
         if chunk.records > 0 {
             self.writer.stored.value = chunk.position;
             self.writer.report_position(chunk.missed);
-            self.delivery.records.drain(..chunk.records);
+            let passed = self.delivery.records.drain(..chunk.records);
+            let skipped =
+                passed.filter(|it| chunk.rejection.is_some() || !plan.selects(&it.subject));
+            self.delivery.skipped.extend(skipped.map(|record| record.offset));
         }
         if self.delivery.records.is_empty() {
             self.finish_delivery().await?;

@@ -209,13 +209,14 @@ impl Reader for LocalReader<'_> {
         }
     }
 
-    fn settle(&self, name: &str, receipt: Receipt) {
+    fn settle(&self, name: &str, receipt: Receipt, skipped: &[u64]) {
         let operation = match receipt {
-            Receipt::Record(offset) => ConsumerOperation::Acknowledge(vec![Acknowledgement {
-                offset,
-                outcome: AckOutcome::Processed,
-                confirm: false,
-            }]),
+            Receipt::Record(offset) => {
+                let is_skipped = skipped.binary_search(&offset).is_ok();
+                let outcome = if is_skipped { AckOutcome::Skipped } else { AckOutcome::Processed };
+                let ack = Acknowledgement { offset, outcome, confirm: false };
+                ConsumerOperation::Acknowledge(vec![ack])
+            }
             Receipt::FlowControl(id) => ConsumerOperation::AnswerFlowControl(id),
         };
         drop(self.send(name, operation));

@@ -227,8 +227,9 @@ pub(super) trait Reader: Send + Sync {
     /// Decodes a message that has arrived in the inbox.
     fn decode(&self, message: &Message) -> Output<Self::Receipt>;
 
-    /// Acknowledges a record or answers a flow control request, without waiting.
-    fn settle(&self, name: &str, receipt: Self::Receipt);
+    /// Acknowledges a record or answers a flow control request, without waiting. `skipped` has the
+    /// ascending offsets of the records that were not copied.
+    fn settle(&self, name: &str, receipt: Self::Receipt, skipped: &[u64]);
 
     /// Deletes a consumer, without waiting.
     fn delete(&self, name: &str);

@@ -289,7 +289,8 @@ impl Reader for RemoteReader<'_> {
         }
     }
 
-    fn settle(&self, _: &str, Receipt { to, headers }: Receipt) {
+    // JetStream has no acknowledgement for a skipped record.
+    fn settle(&self, _: &str, Receipt { to, headers }: Receipt, _: &[u64]) {
         drop(self.publish(to, Record { value: Some(Bytes::new()), headers, ..Record::default() }));
     }
 

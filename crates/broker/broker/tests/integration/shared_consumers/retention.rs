@@ -230,18 +230,45 @@ fn durable_consumer_releases_only_the_records_that_it_receives() {
     let cases: [(_, &[u64]); 4] =
         [(New, &[0, 1, 2]), (Last, &[0, 1]), (LastPerSubject, &[1]), (Offset(1), &[0])];
     for (start, waiting) in cases {
-        for ack_policy in [AckPolicy::None, AckPolicy::All, AckPolicy::Explicit] {
+        for ack_policy in [AckPolicy::All, AckPolicy::Explicit] {
             let mut jobs = keeping_unread();
             jobs.publish("a b b");
             jobs.put("c", ConsumerConfig { start, ack_policy, ..config() }).unwrap();
             let received = jobs.pull("c", 3);
-            if ack_policy != AckPolicy::None && !received.is_empty() {
+            if !received.is_empty() {
                 jobs.ack("c", received);
             }
             assert_eq!(stored(&mut jobs), waiting, "{start:?} {ack_policy:?}");
             assert_eq!(stored(&mut jobs.restarted()), waiting, "{start:?} {ack_policy:?}");
         }
     }
+}
+
+#[test]
+fn consumer_without_acknowledgements_releases_nothing() {
+    let mut jobs = keeping_unread();
+    jobs.publish_many(2);
+    jobs.put("c", ConsumerConfig { ack_policy: AckPolicy::None, ..config() }).unwrap();
+    assert_eq!(jobs.pull("c", 2), [0, 1]);
+    assert_eq!(stored_after_sweeps(&mut jobs), [0, 1]);
+}
+
+#[test]
+fn skipped_delivery_neither_releases_nor_holds_its_record() {
+    let mut jobs = keeping_unread();
+    jobs.publish_many(2);
+    jobs.put("skips", config()).unwrap();
+    assert_eq!(jobs.pull("skips", 2), [0, 1]);
+    jobs.settle("skips", 0, AckOutcome::Skipped);
+    assert_eq!(stored_after_sweeps(&mut jobs), [0, 1]);
+
+    jobs.put("reads", config()).unwrap();
+    assert_eq!(jobs.pull("reads", 2), [0, 1]);
+    jobs.ack("reads", [0, 1]);
+    assert_eq!(stored(&mut jobs), [1]);
+
+    jobs.settle("skips", 1, AckOutcome::Skipped);
+    assert!(stored(&mut jobs).is_empty());
 }
 
 #[test]
