@@ -105,8 +105,11 @@ impl SubjectTransform {
 
     /// Returns the transformed subject. The result is `None` if the source does not match, or if
     /// the functions produce no valid subject.
+    ///
+    /// It is also `None` if the subject or the result is that of a reply that waits for the link of a
+    /// site, because only its subject protects such a reply (ADR 161).
     pub fn apply(&self, subject: &Subject) -> Option<Subject> {
-        if !self.0.source.matches(subject) {
+        if subject.is_site_reply() || !self.0.source.matches(subject) {
             return None;
         }
 
@@ -122,7 +125,7 @@ impl SubjectTransform {
 
         // Each token is followed by a dot.
         out.pop();
-        render::nats::parse(&out).ok()
+        render::nats::parse(&out).ok().filter(|result| !result.is_site_reply())
     }
 
     /// Returns the filter of the subjects that are transformed.
@@ -315,6 +318,18 @@ mod tests {
 
     fn subject(name: &str) -> Subject {
         render::nats::parse(name.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn transform_neither_renames_nor_produces_the_reply_of_a_site() {
+        for (source, destination, input) in [
+            (">", "loot.>", "_sync.reply.s1.a"),
+            ("a.>", "_sync.reply.>", "a.s1.a"),
+            ("a.>", ">", "a._sync.reply.s1.a"),
+        ] {
+            let transform = SubjectTransform::parse(source, destination).unwrap();
+            assert_eq!(transform.apply(&subject(input)), None, "{destination}");
+        }
     }
 
     #[test]

@@ -129,6 +129,28 @@ fn reply_of_a_site_reaches_only_its_requester() {
 }
 
 #[test]
+fn reply_of_a_site_is_not_renamed_by_an_earlier_transform() {
+    let hub = Server::new("hub");
+    hub.capture("commands", "");
+    let down = filters("commands/#");
+    let site = Server::site(SiteSettings { urgent: filters("fire"), down, ..settings() });
+    site.sync(&hub);
+    let mut config = site.info("sync-urgent")["config"].take();
+    config["subject_transform"] = serde_json::json!({ "src": ">", "dest": "loot.>" });
+    let config = config.to_string();
+    site.api("STREAM.UPDATE.sync-urgent", &config[1..config.len() - 1]);
+
+    let requester = hub.subscribe(Exchange::SHARED, INBOX);
+    hub.publish_record("commands.open", request(INBOX));
+    site.sync(&hub);
+    site.publish(&reply_subject(&site, "sync-down"), &["answer"]);
+    settle();
+    site.sync(&hub);
+
+    assert_eq!(received(&requester), ["answer"]);
+}
+
+#[test]
 fn reply_of_the_hub_is_not_stored_by_a_stream_for_all_subjects() {
     for reply_to in ["replies/a", INBOX] {
         let hub = Server::new("hub");

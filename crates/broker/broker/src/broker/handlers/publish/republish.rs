@@ -59,10 +59,6 @@ impl TenantHandle {
         position: CommittedRecord,
     ) {
         let Some(rule) = stream.options.republish.as_deref() else { return };
-        // The rule can be older than the first reply, whose readers it must not extend.
-        if subject.is_site_reply() {
-            return;
-        }
         let Some(to) = rule.transform.apply(subject) else { return };
         // A record in the log of another stream is not subject to this rule.
         let Some(partition) = stream.logs.iter().position(|log| *log == position.log) else {
