@@ -12,9 +12,10 @@ use model::record::{Header, Record, Sender};
 use node::registry::rules::{
     Compiled, Rule, RuleError, RuleKey, RuleKind, Rules, has_database_error,
 };
+use security::{Action, Origin, ResourceKind};
 use service::task::{
-    Input, InputRecord, Start, TaskError, authorize_input, check_merged_partitions, find_originals,
-    find_streams, recent_messages, start_replay,
+    Destination, Input, InputRecord, Start, TaskError, authorize_input, check_merged_partitions,
+    find_originals, find_streams, recent_messages, start_replay,
 };
 use service::{Caller, LocalClient};
 
@@ -25,9 +26,9 @@ use super::search::ScanPermit;
 const SAMPLES_MAX: usize = 1_000;
 /// The size of the recent messages of a test beyond which older ones are left out, in bytes.
 const RECENT_BYTES_MAX: usize = 512 << 10;
-/// The error of a database sink for a caller who is denied its records.
-const WITHHELD_ERROR: &str = "the error can quote records that a grant denies you; ask a user who \
-                              can consume them, or read the server's log";
+/// The error of a database sink for a caller who cannot consume its records.
+const WITHHELD_ERROR: &str = "the error can quote records; ask as a user who can consume them, with \
+                              the tenant of the connector selected, or read the server's log";
 
 pub(super) fn rules(cx: &ApiContext) -> ApiResult<Arc<Rules>> {
     Ok(cx.services()?.running.rules.clone())
@@ -69,7 +70,7 @@ async fn listed_status(cx: &ApiContext, rule: &Rule) -> StreamTaskStatus {
         return status;
     }
 
-    if Box::pin(is_denied_records(cx, rule)).await {
+    if !Box::pin(can_read_records(cx, rule)).await {
         status.silent_groups.clear();
         if has_quoting_error {
             status.error = Some(WITHHELD_ERROR.to_owned());
@@ -80,42 +81,80 @@ async fn listed_status(cx: &ApiContext, rule: &Rule) -> StreamTaskStatus {
     status
 }
 
-/// Returns `true` if a grant denies the caller some of the records that a rule reads or writes. Its
-/// status is a copy, which the denies of the originals cover (ADR 161).
-async fn is_denied_records(cx: &ApiContext, rule: &Rule) -> bool {
-    let permissions = &Caller::of(cx.client()).permissions;
-    if !permissions.denies_origins(&[security::Origin::Unknown]) {
+/// Returns `true` if the caller can consume the input of a rule, and is denied none of the records that
+/// it reads or writes. Its status is a copy, which has the protection of the originals (ADR 161).
+async fn can_read_records(cx: &ApiContext, rule: &Rule) -> bool {
+    // The permissions of the caller apply only in the tenant of the request.
+    if rule.key.tenant != **cx.broker().tenant() {
+        return false;
+    }
+    let Some((_, destinations)) = rule.outputs() else { return false };
+    let Ok(system) = system_client(cx) else { return false };
+
+    // A missing input stream can be the very error that the caller is looking for.
+    let Ok(originals) = find_originals(&system, rule.input(), &destinations).await else {
+        return can_consume_everything(cx);
+    };
+    if cx.with_handle(|handle, conn| handle.denies_originals(conn, &originals)) {
         return false;
     }
 
-    // The caller has some deny, which counts unless the records of the rule can be compared with it.
-    let is_own_tenant = rule.key.tenant == **cx.broker().tenant();
-    if is_own_tenant
-        && let Some((_, destinations)) = rule.outputs()
-        && let Ok(system) = system_client(cx)
-        && let Ok(originals) = find_originals(&system, rule.input(), &destinations).await
-    {
-        return cx.with_handle(|handle, conn| handle.denies_originals(conn, &originals));
+    match rule.input() {
+        Some(input) => can_consume(cx, &system, input).await,
+        // The input of a source is remote, so its destinations stand for it.
+        None => can_consume_destinations(cx, &system, &destinations).await,
+    }
+}
+
+/// Returns `true` if the caller can consume the dead letters of a rule of the request's tenant.
+async fn can_read_dead_letters(cx: &ApiContext, rule: &Rule) -> bool {
+    let Some((subject, _)) = rule.outputs() else { return false };
+    let Ok(system) = system_client(cx) else { return false };
+    can_consume(cx, &system, &input_of(&Filter::literal(subject))).await
+}
+
+/// Returns `true` if the caller can read all records of an input. A denial is not audited, because the
+/// caller has not asked for them.
+async fn can_consume(cx: &ApiContext, system: &LocalClient, input: &Input) -> bool {
+    let Ok(streams) = find_streams(system, input).await else { return false };
+    streams.iter().all(|stream| {
+        input.filter.iter().all(|filter| authorize_input(cx.client(), stream.id, filter).is_ok())
+    })
+}
+
+async fn can_consume_destinations(
+    cx: &ApiContext,
+    system: &LocalClient,
+    destinations: &[Destination],
+) -> bool {
+    for destination in destinations {
+        let is_allowed = match destination {
+            Destination::Subjects(filter) => {
+                can_consume_everything(cx) || can_consume(cx, system, &input_of(filter)).await
+            }
+            Destination::Queue(name) => Caller::of(cx.client()).allows(
+                Action::Consume,
+                ResourceKind::Queue,
+                name.as_bytes(),
+            ),
+        };
+        if !is_allowed {
+            return false;
+        }
     }
     true
 }
 
-/// Returns `true` if the caller can consume the dead letters of a rule. A denial is not audited,
-/// because the caller has not asked for them.
-async fn can_read_dead_letters(cx: &ApiContext, rule: &Rule) -> bool {
-    let Some((subject, _)) = rule.outputs() else { return false };
-    if rule.key.tenant != **cx.broker().tenant() {
-        return false;
-    }
-
-    let filter = Filter::literal(subject);
-    let Ok(system) = system_client(cx) else { return false };
-    let Ok(streams) = find_streams(&system, &dead_letters(&filter)).await else { return false };
-    streams.iter().all(|stream| authorize_input(cx.client(), stream.id, &filter).is_ok())
+/// Returns `true` if the caller can consume all subjects and streams, and has no deny for consuming.
+fn can_consume_everything(cx: &ApiContext) -> bool {
+    let permissions = &Caller::of(cx.client()).permissions;
+    permissions.allows_all(Action::Consume, ResourceKind::Subject)
+        && permissions.allows_all(Action::Consume, ResourceKind::Stream)
+        && !permissions.denies_origins(&[Origin::Unknown])
 }
 
-/// Returns the input that has the dead letters under a filter.
-fn dead_letters(filter: &Filter) -> Input {
+/// Returns the input that has all stored records under a filter.
+fn input_of(filter: &Filter) -> Input {
     Input {
         filter: filter.clone().into(),
         stream: None,
@@ -265,7 +304,7 @@ pub(super) async fn replay(
     }
 
     let filter = Filter::literal(subject);
-    let streams = readable_streams(cx, &system_client(cx)?, &dead_letters(&filter)).await;
+    let streams = readable_streams(cx, &system_client(cx)?, &input_of(&filter)).await;
     let hint = "a replay needs the permission to consume the dead letters";
     start_replay(&rule.monitor, filter, streams.map_err(|error| error.hint(hint))?);
     let was_rejected = false;
