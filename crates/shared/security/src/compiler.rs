@@ -85,7 +85,7 @@ impl PermissionsCompiler {
         true
     }
 
-    /// Extends the denies for consuming `origin` to the subjects of a filter, to which the server copies
+    /// Extends the denies for consuming `origin` to the subject `copies`, to which the server copies
     /// its messages (ADR 161). Returns `false` if nothing has changed.
     pub fn add_origin(&mut self, copies: &[Symbol], origin: &crate::Origin) -> bool {
         let is_new = self.copies.add(copies, origin);
@@ -93,12 +93,12 @@ impl PermissionsCompiler {
         is_new
     }
 
-    /// Returns the number of origins that [`Self::add_origin`] has added.
-    pub fn origins(&self) -> usize {
-        self.copies.origins()
+    /// Returns the number of origins that [`Self::add_origin`] has added for a subject.
+    pub fn origin_count(&self, copies: &[Symbol]) -> usize {
+        self.copies.origin_count(copies)
     }
 
-    /// Estimates the memory of those origins in bytes, which [`Self::memory`] does not include.
+    /// Estimates the memory of all origins in bytes, which [`Self::memory`] does not include.
     pub fn origins_memory(&self) -> usize {
         self.copies.memory()
     }

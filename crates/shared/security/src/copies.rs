@@ -10,15 +10,19 @@ use std::sync::Arc;
 use crate::memory::heap_bytes;
 use crate::pattern::{Glob, STATE_STEPS};
 use crate::rule::{CHECK_STEPS_MAX, Rule};
-use crate::{Action, Actions, ResourceKind, Symbol};
+use crate::{Action, Actions, Effect, Grant, ResourceKind, Symbol};
 
-/// Maximum number of steps for comparing the denies of one client with the origins, which is a few
-/// milliseconds. Each origin that is left then counts as denied.
+/// The number of steps for comparing the denies of one client with the origins, which is a few
+/// milliseconds. All origins have equal shares, and a subject that has used up its shares is denied.
 const STEPS_MAX: usize = 8 * CHECK_STEPS_MAX;
+/// The smallest share of an origin, which the origins of other subjects cannot take away.
+const ORIGIN_STEPS_MIN: usize = 1_024;
 
 /// The kinds of resources whose denies follow a copy.
 const ORIGIN_KINDS: [ResourceKind; 4] =
     [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue, ResourceKind::Exchange];
+
+const SEPARATOR: Symbol = Symbol::Byte(b'/');
 
 /// Something whose messages the server copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,9 +49,21 @@ impl Origin {
         }
     }
 
+    /// Returns the tokens with which all subjects of the origin begin, or `None` if it has no subjects.
+    fn leading_tokens(&self) -> Option<&[Symbol]> {
+        match self {
+            Self::Subjects { filter, .. } => {
+                let wildcard = filter.iter().position(|symbol| !matches!(symbol, Symbol::Byte(_)));
+                let literal = &filter[..wildcard.unwrap_or(filter.len())];
+                Some(literal.strip_suffix(&[SEPARATOR]).unwrap_or(literal))
+            }
+            Self::Resource(..) | Self::Unknown => None,
+        }
+    }
+
     /// Returns `true` if the glob of a deny for this kind of resource covers a part of the origin, or
-    /// if `steps` has reached its limit.
-    fn is_denied_by(&self, kind: ResourceKind, glob: &Glob, steps: &mut usize) -> bool {
+    /// if too few steps are left to find out.
+    fn is_denied_by(&self, kind: ResourceKind, glob: &Glob, steps_left: &mut usize) -> bool {
         let has_common_prefix = match self {
             Self::Subjects { filter, skips_private } => {
                 let prefix = glob.prefix();
@@ -59,11 +75,9 @@ impl Origin {
             Self::Unknown => true,
         };
 
-        *steps += 1;
-        if has_common_prefix {
-            *steps += (glob.steps() + STATE_STEPS) * self.len();
-        }
-        if *steps > STEPS_MAX {
+        let compared = if has_common_prefix { self.len() } else { 0 };
+        *steps_left = steps_left.saturating_sub(1 + (glob.steps() + STATE_STEPS) * compared);
+        if *steps_left == 0 {
             return true;
         }
 
@@ -74,6 +88,13 @@ impl Origin {
                 Self::Unknown => true,
             }
     }
+}
+
+/// Returns `true` for a deny of the kind that copies inherit.
+pub(crate) fn is_inherited_deny(grant: &Grant) -> bool {
+    grant.effect == Effect::Deny
+        && grant.actions.has(Action::Consume)
+        && ORIGIN_KINDS.contains(&grant.kind)
 }
 
 /// Returns the rules that deny consuming an origin, each with the kind of its resources.
@@ -93,7 +114,7 @@ pub(crate) fn is_any_denied<'a, I: Iterator<Item = &'a Rule>>(
     origins: &[Origin],
     denies_of: impl Fn(ResourceKind) -> I,
 ) -> bool {
-    let mut steps = 0;
+    let mut steps = STEPS_MAX;
     consume_denies(denies_of).any(|(kind, rule)| {
         rule.globs()
             .any(|glob| origins.iter().any(|origin| origin.is_denied_by(kind, glob, &mut steps)))
@@ -118,15 +139,15 @@ pub(crate) struct CopySubjects {
 }
 
 impl CopySubjects {
-    pub(crate) fn origins(&self) -> usize {
-        self.origins
+    pub(crate) fn origin_count(&self, filter: &[Symbol]) -> usize {
+        self.by_filter.get(filter).map_or(0, |subject| subject.origins.len())
     }
 
     pub(crate) fn memory(&self) -> usize {
         self.memory
     }
 
-    /// Adds an origin to the subjects of a filter. Returns `false` if they have it already.
+    /// Adds an origin to a subject, whose filter has no wildcard. Returns `false` if it has it already.
     pub(crate) fn add(&mut self, filter: &[Symbol], origin: &Origin) -> bool {
         let subject = self.by_filter.entry(filter.to_vec()).or_insert_with(|| {
             let glob = Glob::of_filter(filter, ResourceKind::Subject.separator());
@@ -156,23 +177,19 @@ impl CopySubjects {
             return Vec::new();
         }
 
-        let mut permitted: Vec<&CopySubject> = self.by_filter.values().collect();
-        let mut steps = 0;
+        let mut comparison = Comparison::new(self);
         let mut inherited = Vec::new();
         for (kind, rule) in denies {
+            let mut unexamined = Vec::new();
+            for glob in rule.globs() {
+                unexamined.extend(comparison.apply_deny(kind, glob));
+            }
+
             // A denied subject can be the origin of further copies, so it is compared too.
-            let mut unexamined: Vec<_> = rule.globs().map(|glob| (kind, glob)).collect();
             let mut denied = Vec::new();
-            while let Some((kind, glob)) = unexamined.pop() {
-                permitted.retain(|subject| {
-                    let mut origins = subject.origins.iter();
-                    let is_denied = origins.any(|own| own.is_denied_by(kind, glob, &mut steps));
-                    if is_denied {
-                        unexamined.push((ResourceKind::Subject, &subject.globs[0]));
-                        denied.push(subject.globs.clone());
-                    }
-                    !is_denied
-                });
+            while let Some(subject) = unexamined.pop() {
+                unexamined.extend(comparison.deny_copies_of(subject));
+                denied.push(comparison.candidates[subject].subject.globs.clone());
             }
 
             if let Some(first) = denied.pop() {
@@ -183,6 +200,97 @@ impl CopySubjects {
         }
         inherited
     }
+}
+
+/// A subject for copies during a [`Comparison`].
+struct Candidate<'a> {
+    filter: &'a [Symbol],
+    subject: &'a CopySubject,
+    steps_left: usize,
+    is_denied: bool,
+}
+
+impl Candidate<'_> {
+    /// Compares the origins with the glob of a deny. Returns `true` if it is the first to cover one.
+    fn apply_deny(&mut self, kind: ResourceKind, glob: &Glob) -> bool {
+        if self.is_denied {
+            return false;
+        }
+        let mut origins = self.subject.origins.iter();
+        self.is_denied = origins.any(|own| own.is_denied_by(kind, glob, &mut self.steps_left));
+        self.is_denied
+    }
+}
+
+/// Compares the denies of one client with all origins. Each subject has its own steps, so the subjects
+/// of one user cannot make those of another too costly. Numbers are positions in `candidates`.
+struct Comparison<'a> {
+    candidates: Vec<Candidate<'a>>,
+    /// Contains all candidates that are not denied.
+    permitted: Vec<usize>,
+    /// The candidates by the [`Origin::leading_tokens`] of their origins.
+    by_origin: BTreeMap<&'a [Symbol], Vec<usize>>,
+}
+
+impl<'a> Comparison<'a> {
+    fn new(copies: &'a CopySubjects) -> Self {
+        let share = (STEPS_MAX / copies.origins.max(1)).max(ORIGIN_STEPS_MIN);
+        let mut candidates = Vec::new();
+        let mut by_origin = BTreeMap::<_, Vec<_>>::new();
+        for (number, (filter, subject)) in copies.by_filter.iter().enumerate() {
+            let steps_left = share * subject.origins.len();
+            candidates.push(Candidate { filter, subject, steps_left, is_denied: false });
+            for tokens in subject.origins.iter().filter_map(Origin::leading_tokens) {
+                by_origin.entry(tokens).or_default().push(number);
+            }
+        }
+        Self { permitted: (0..candidates.len()).collect(), candidates, by_origin }
+    }
+
+    /// Returns the further candidates that the glob of a deny covers.
+    fn apply_deny(&mut self, kind: ResourceKind, glob: &Glob) -> Vec<usize> {
+        deny_among(&mut self.candidates, &mut self.permitted, kind, glob)
+    }
+
+    /// Returns the further candidates that have a denied one as an origin. It costs no step of a
+    /// candidate whose origins begin with other tokens.
+    fn deny_copies_of(&mut self, denied: usize) -> Vec<usize> {
+        let Candidate { filter, subject, .. } = self.candidates[denied];
+        let is_token_end = |end: &usize| filter.get(*end).is_none_or(|next| *next == SEPARATOR);
+        let glob = &subject.globs[0];
+
+        let mut copies = Vec::new();
+        for end in std::iter::once(0).chain((1..=filter.len()).filter(is_token_end)) {
+            if let Some(numbers) = self.by_origin.get_mut(&filter[..end]) {
+                copies.extend(deny_among(
+                    &mut self.candidates,
+                    numbers,
+                    ResourceKind::Subject,
+                    glob,
+                ));
+            }
+        }
+        copies
+    }
+}
+
+/// Applies the glob of a deny to the candidates in `numbers`, and leaves only the permitted ones there.
+/// Returns those that were not denied before.
+fn deny_among(
+    candidates: &mut [Candidate<'_>],
+    numbers: &mut Vec<usize>,
+    kind: ResourceKind,
+    glob: &Glob,
+) -> Vec<usize> {
+    let mut denied = Vec::new();
+    numbers.retain(|number| {
+        let candidate = &mut candidates[*number];
+        if candidate.apply_deny(kind, glob) {
+            denied.push(*number);
+        }
+        !candidate.is_denied
+    });
+    denied
 }
 
 #[cfg(test)]
@@ -238,6 +346,36 @@ mod tests {
 
         let permissions = compile(&copies[..4], &["deny consume subject $SYS/**".to_owned()]);
         assert!(!is_denied(&permissions, Action::Consume, "d"));
+    }
+
+    #[test]
+    fn deny_reaches_a_copy_of_a_copy_through_wildcards() {
+        let origin = |prefix, wildcard| Origin::Subjects {
+            filter: [symbols(prefix), vec![wildcard]].concat(),
+            skips_private: false,
+        };
+        let copies = [
+            ("dead/a", subject("secret/x")),
+            ("one", origin("dead/", Symbol::One)),
+            ("rest", origin("dead", Symbol::Rest)),
+            ("same", origin("dead/a", Symbol::Rest)),
+        ];
+        let permissions = compile(&copies, &["deny consume subject secret/**".to_owned()]);
+        for (name, _) in copies {
+            assert!(is_denied(&permissions, Action::Consume, name), "{name}");
+        }
+    }
+
+    #[test]
+    fn other_subjects_cannot_use_up_the_steps_of_a_subject() {
+        let names: Vec<_> = (0..10_000).map(|number| format!("retry/{number}")).collect();
+        let origins = [Origin::Unknown, subject(&"a".repeat(200))].into_iter().cycle();
+        let mut copies: Vec<_> = names.iter().map(String::as_str).zip(origins).collect();
+        copies.push(("retry/billing", subject("orders")));
+
+        let permissions = compile(&copies, &["deny consume subject **/secret".to_owned()]);
+        assert!(is_denied(&permissions, Action::Consume, "retry/0"));
+        assert!(!is_denied(&permissions, Action::Consume, "retry/billing"));
     }
 
     #[test]

@@ -479,12 +479,12 @@ impl Authorizer {
         Some(affected)
     }
 
-    /// Returns the number of origins that [`Self::add_origins`] has added.
-    pub(crate) fn origins(&self) -> usize {
-        self.read(|state| state.captures.compiler.origins())
+    /// Returns the number of origins that [`Self::add_origins`] has added for a subject.
+    pub(crate) fn origin_count(&self, copies: &Filter) -> usize {
+        self.read(|state| state.captures.compiler.origin_count(&symbols(copies)))
     }
 
-    /// Estimates the memory of those origins in bytes. It is long-lived, unlike [`Self::memory`].
+    /// Estimates the memory of all origins in bytes. It is long-lived, unlike [`Self::memory`].
     pub(crate) fn origins_memory(&self) -> usize {
         self.origins_memory.load(Ordering::Relaxed)
     }

@@ -12,7 +12,6 @@ use broker_api::{InheritDenies, OriginKind, Original, StreamSources};
 use bytes::Bytes;
 use catalog::{Catalog, row};
 use model::filter::Filter;
-use model::subject::Subject;
 use security::ResourceKind;
 use storage::{Engine, Op};
 
@@ -22,9 +21,7 @@ use crate::auth::permissions::{grant_name, symbols};
 use crate::context::tables::{DEFAULT_STREAM, OpenError, each_row, table};
 use crate::routing::target::subject_of_stream;
 
-/// Maximum number of rows of a tenant. At the limit, every deny applies to further subjects.
-const ROWS_MAX: usize = 4_096;
-/// Maximum number of origins of one request. With more, every deny applies to its subject.
+/// Maximum number of origins of one subject. With more, every deny applies to that subject.
 const ORIGINS_MAX: usize = 256;
 /// Maximum length of the name or filter of an origin in bytes. A longer one counts as unknown.
 const ORIGIN_BYTES_MAX: usize = 1_024;
@@ -65,7 +62,7 @@ impl StoredOrigin {
     }
 }
 
-/// One origin of the copies on some subjects.
+/// One origin of the copies on a subject.
 #[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub(crate) struct CopyRow {
     subjects: Filter,
@@ -73,18 +70,6 @@ pub(crate) struct CopyRow {
 }
 
 impl CopyRow {
-    /// Returns the row that stands for all origins of a subject and of its siblings, such as the
-    /// dead letters of all pipelines.
-    fn for_siblings(subject: &Subject) -> Self {
-        let text = subject.to_string();
-        let parent = text.rfind('/').map_or("", |end| &text[..=end]);
-        let siblings = Filter::mqtt(&format!("{parent}+").into()).ok();
-        // The canonical form of a subject can have escapes, which MQTT would read differently.
-        let siblings = siblings.filter(|siblings| siblings.matches(subject));
-        let subjects = siblings.unwrap_or_else(|| Filter::literal(subject));
-        Self { subjects, origin: StoredOrigin::Unknown }
-    }
-
     /// Returns `None` if the key is malformed.
     pub(crate) fn decode(key: &[u8]) -> Option<Self> {
         row::decode(Bytes::copy_from_slice(key)).ok()
@@ -162,32 +147,34 @@ pub(crate) fn origins_of(catalog: &Catalog, originals: &[Original]) -> Vec<secur
     stored_origins(catalog, originals).iter().map(StoredOrigin::to_origin).collect()
 }
 
-/// Returns the rows that a request needs and that are not committed yet. `rows` is the number of
-/// those that the tenant has.
+/// Returns the rows that a request needs and that are not committed yet.
+///
+/// Only the memory limits the rows of a tenant, because one user could use up a common limit and so
+/// close the subjects of all others.
 pub(crate) fn missing_rows(
     catalog: &Catalog,
     engine: &dyn Engine,
+    authorizer: &Authorizer,
     request: &InheritDenies,
-    rows: usize,
 ) -> Vec<CopyRow> {
     let subjects = Filter::literal(&request.subject);
-    let origins = stored_origins(catalog, &request.originals).into_iter();
-    let needed = origins.map(|origin| CopyRow { subjects: subjects.clone(), origin });
+    let row_of = |origin| CopyRow { subjects: subjects.clone(), origin };
+    let unknown = row_of(StoredOrigin::Unknown);
+    if unknown.is_stored(engine) {
+        return Vec::new();
+    }
+
+    let needed = stored_origins(catalog, &request.originals).into_iter().map(row_of);
     let missing: Vec<_> = needed.filter(|row| !row.is_stored(engine)).collect();
-    if missing.is_empty() || rows + missing.len() <= ROWS_MAX {
+    if missing.is_empty() || authorizer.origin_count(&subjects) + missing.len() <= ORIGINS_MAX {
         return missing;
     }
 
-    let replacement = CopyRow::for_siblings(&request.subject);
-    if replacement.is_stored(engine) {
-        return Vec::new();
-    }
     tracing::warn!(
-        "the dead letters and retries of this tenant have {ROWS_MAX} origins, so no user with a deny \
-         for consuming can read {} any more; give such users only allow grants",
-        replacement.subjects
+        "the dead letters or retries on {subjects} have more than {ORIGINS_MAX} origins, so no user \
+         with a deny for consuming can read them any more; give such users only allow grants"
     );
-    vec![replacement]
+    vec![unknown]
 }
 
 /// Extends the denies to the subjects of some rows. Returns the affected connections, or `None` if

@@ -388,17 +388,31 @@ fn deny_covers_the_copies_of_its_data_at_once_and_after_a_restart() {
     }
 }
 
+fn queues(count: usize) -> Vec<Original> {
+    (0..count).map(|number| Original::Queue(number.to_string().into())).collect()
+}
+
 #[test]
-fn every_deny_covers_further_copies_when_the_origins_are_too_many() {
+fn every_deny_covers_only_the_subject_whose_origins_are_too_many() {
     let (mut broker, ada) = setup();
-    for subject in 0..16 {
-        let queues = (0..256).map(|number| Original::Queue(number.to_string().into()));
-        inherit_denies(&mut broker, &format!("first/{subject}"), queues.collect());
+    deny(&mut broker, &["deny consume subject other/**"]);
+    inherit_denies(&mut broker, "retry/a", queues(1));
+    inherit_denies(&mut broker, "retry/b", queues(256));
+    assert!(can_subscribe(&mut broker, ada, "retry/b"));
+
+    inherit_denies(&mut broker, "retry/b", vec![Original::Queue(bytes("q"))]);
+    assert!(!can_subscribe(&mut broker, ada, "retry/b"));
+    assert!(can_subscribe(&mut broker, ada, "retry/a"));
+}
+
+#[test]
+fn origins_of_many_subjects_close_no_other_subject() {
+    let (mut broker, ada) = setup();
+    for subject in 0..17 {
+        inherit_denies(&mut broker, &format!("retry/{subject}"), queues(256));
     }
-    inherit_denies(&mut broker, "further/a", vec![Original::Queue(bytes("q"))]);
-    assert!(can_subscribe(&mut broker, ada, "further/a"));
+    inherit_denies(&mut broker, "retry/a", queues(1));
 
     deny(&mut broker, &["deny consume subject other/**"]);
-    assert!(!can_subscribe(&mut broker, ada, "further/a"));
-    assert!(can_subscribe(&mut broker, ada, "first/0"));
+    assert!(can_subscribe(&mut broker, ada, "retry/a"));
 }

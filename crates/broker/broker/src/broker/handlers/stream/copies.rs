@@ -18,9 +18,9 @@ impl StreamHandler<'_> {
         request: &InheritDenies,
     ) {
         // Only a committed row counts, so a request that follows a failed write repeats that write.
-        let known_rows = cx.shared.authorizer.origins();
+        let authorizer = &cx.shared.authorizer;
         let rows =
-            copy_origins::missing_rows(self.catalog, &*cx.shared.engine, request, known_rows);
+            copy_origins::missing_rows(self.catalog, &*cx.shared.engine, authorizer, request);
         if rows.is_empty() {
             return cx.reply(reply_to, Reply::Done);
         }
