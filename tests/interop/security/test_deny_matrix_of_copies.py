@@ -5,7 +5,8 @@ prefix. `eve` can consume everything except the prefix and `DLQ`, and can descri
 features run, then reads all streams, queues, routes and tickets, and must find no secret.
 
 `witness` is the control: she does the same with a deny for another prefix. She must find each secret of the prefix, so
-the reads do reach it, and none of an inbox. Each feature also asserts that the server has made its copy.
+the reads do reach it, and none that is private, such as that of an inbox. Each feature also asserts that the server has
+made its copy. `monitor` has no deny and can consume nothing, and must find no secret in a status.
 """
 
 import base64
@@ -57,11 +58,11 @@ WITHOUT_COPIES = {
 FEATURES = {}
 
 
-def feature(*covered, in_inbox=False):
+def feature(*covered, is_private=False):
     """Registers a function that makes the server copy a secret. `covered` names its crates and services."""
 
     def register(function):
-        FEATURES[function.__name__] = (function, covered, in_inbox)
+        FEATURES[function.__name__] = (function, covered, is_private)
         return function
 
     return register
@@ -78,7 +79,7 @@ def denies(prefix):
 
 
 class Node:
-    """A server with its administrator and the two readers."""
+    """A server with its administrator and the readers."""
 
     def __init__(self, stack, server):
         self.stack, self.server, self.tickets = stack, server, []
@@ -87,6 +88,7 @@ class Node:
         self.api = Api(server, token=server.tokens["admin"])
         self.add_user("eve", grants=[*ALLOWS, *denies("secret"), "deny consume queue DLQ"])
         self.add_user("witness", grants=[*ALLOWS, *denies("other")])
+        self.add_user("monitor", grants=["allow describe admin **"])
 
     def token_for(self, user):
         self.server.tokens[user] = Api(self.server, user, PASSWORD).request("POST", "tokens", {"name": "t"})[1]["token"]
@@ -208,6 +210,22 @@ class Reader:
         return [place for place, content in self.seen.items() if any(form in content for form in forms)]
 
 
+class Monitor:
+    """The statuses that a user without a grant for consuming can see of one server."""
+
+    def __init__(self, node):
+        self.api, self.seen = Api(node.server, token=node.server.tokens["monitor"]), {}
+
+    def read_everything(self):
+        rules = [f"{kind}/{rule['name']}" for kind in ("pipelines", "connectors") for rule in self.api.all(kind)]
+        for path in ("alarms", "pipelines", "connectors", *rules):
+            status, self.seen[path] = self.api.request("GET", path)
+            assert status == 200, path
+
+    def places_of(self, secret):
+        return [path for path, content in self.seen.items() if secret in str(content)]
+
+
 @feature("mqtt")
 def retained_delayed_and_will(hub, _site, secret):
     client = hub.mqtt()
@@ -221,7 +239,7 @@ def retained_delayed_and_will(hub, _site, secret):
     assert len({message.topic for message in client.take(3)}) == 3
 
 
-@feature("nats", in_inbox=True)
+@feature("nats", is_private=True)
 def reply_to_an_inbox(hub, _site, secret):
     requester, responder = hub.nats(), hub.mqtt()
     responder.subscribe("secret/service")
@@ -250,6 +268,25 @@ def advisories_and_mirror(hub, _site, secret):
     call("CONSUMER.CREATE.secret-js.c", {"stream_name": "secret-js", "config": config}, "consumer_create_response")
     call("CONSUMER.MSG.NEXT.secret-js.c", {"batch": 2}, "max_deliver")
     hub.await_copy("streams/secret-copy/records", secret)
+
+
+@feature("jetstream", is_private=True)
+def reason_of_a_terminated_message(hub, _site, secret):
+    hub.admin("PUT", "streams/secret-cards", {"filters": ["secret/cards"]})
+    hub.publish("secret/cards", "card")
+    client = hub.nats()
+    inbox = f"_INBOX.{secrets.token_hex(11)}"
+    client.call(f"SUB {inbox} 1\r\nSUB $JS.EVENT.> 2\r\n".encode())
+
+    def call(subject, text, expected):
+        client.call(f"PUB {subject} {inbox} {len(text)}\r\n{text}\r\n".encode())
+        wait_until(lambda: client.call() or expected in b"".join(client.lines), f"{subject} has an effect")
+
+    consumer = {"stream_name": "secret-cards", "config": {"durable_name": "c", "ack_policy": "explicit"}}
+    call("$JS.API.CONSUMER.CREATE.secret-cards.c", json.dumps(consumer), b"consumer_create_response")
+    call("$JS.API.CONSUMER.MSG.NEXT.secret-cards.c", "1", b"$JS.ACK.")
+    reply_to = re.search(rb"\$JS\.ACK\.\S+", b" ".join(client.lines))[0].decode()
+    call(reply_to, f"+TERM {secret}", b"MSG_TERMINATED.secret-cards")
 
 
 @feature("amqp")
@@ -387,7 +424,7 @@ def failure_of_a_task(hub, _site, secret):
     hub.tickets.append(hub.admin("POST", "tickets", {"task": task_id})["url"])
 
 
-@feature("mirror", "leafnode", "Hub", in_inbox=True)
+@feature("mirror", "leafnode", "Hub", is_private=True)
 def replies_across_the_link(hub, site, secret):
     for origin, target, sent, received in (
         (site, hub, "secret/ask", "sites/s1/secret/ask"),
@@ -431,6 +468,7 @@ def readers(tmp_path_factory):
         site = Node(stack, server)
 
         found = {user: [Reader(node, user) for node in (hub, site)] for user in ("eve", "witness")}
+        found["monitor"] = [Monitor(hub)]
         for name, (function, _, _) in FEATURES.items():
             function(hub, site, secret_of(name))
         for reader in itertools.chain(*found.values()):
@@ -443,10 +481,11 @@ def test_eavesdropper_finds_no_secret(readers):
         return [place for reader in readers[user] for place in reader.places_of(secret_of(name))]
 
     wrong = []
-    for name, (_, _, in_inbox) in FEATURES.items():
+    for name, (_, _, is_private) in FEATURES.items():
         wrong += [f"{name}: eve has the secret from {place}" for place in places("eve", name)]
-        if in_inbox:
-            wrong += [f"{name}: another user has the reply from {place}" for place in places("witness", name)]
+        wrong += [f"{name}: monitor has the secret from {place}" for place in places("monitor", name)]
+        if is_private:
+            wrong += [f"{name}: another user has the secret from {place}" for place in places("witness", name)]
         elif not places("witness", name):
             wrong.append(f"{name}: the control failed")
     assert not wrong, "\n".join(wrong)

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 use thiserror::Error;
 
+use crate::copies::is_inherited_deny;
 use crate::cost::Holder;
 use crate::credential::token_digest;
 use crate::permissions::{Permissions, PermissionsBuilder};
@@ -128,6 +129,19 @@ pub struct AccessPolicy {
     quotas: Arc<BTreeMap<Grantee, Quota>>,
     /// The digests of all tokens and nkeys, with the names of their users.
     digest_index: RedBlackTreeSetSync<(Vec<u8>, String)>,
+    /// The tenants and names of the users that have their own deny for consuming messages.
+    denied_users: RedBlackTreeSetSync<(String, String)>,
+    /// The tenants and names of the roles that have such a deny. See [`denied_tenants`].
+    denied_roles: RedBlackTreeSetSync<(String, String)>,
+}
+
+/// Returns the tenant of each deny of a role for consuming messages. It is empty for a deny that applies
+/// in the default tenant or in all.
+fn denied_tenants(role: &Role) -> impl Iterator<Item = &str> {
+    let denies = role.grants.iter().filter(|grant| is_inherited_deny(grant));
+    denies.map(|deny| {
+        deny.tenant.as_deref().filter(|name| *name != crate::DEFAULT_TENANT).unwrap_or("")
+    })
 }
 
 impl AccessPolicy {
@@ -226,7 +240,10 @@ impl AccessPolicy {
         }
 
         self.set_deleted_user(&user.name, None);
-        self.remove_digests(&user.name);
+        self.remove_from_indexes(&user.name);
+        if user.grants.iter().any(is_inherited_deny) {
+            self.denied_users.insert_mut((user.tenant.clone(), user.name.clone()));
+        }
         digests_of(&user).for_each(|digest| self.digest_index.insert_mut(digest));
         self.record_change(&user.name);
         self.users.insert_mut(user.name.clone(), Arc::new(user));
@@ -236,7 +253,7 @@ impl AccessPolicy {
     /// Removes a user and the user's quota. Returns `false` if the user did not exist.
     pub fn remove_user(&mut self, name: &str) -> bool {
         self.put_quota(Grantee::User(name.to_owned()), Quota::default());
-        self.remove_digests(name);
+        self.remove_from_indexes(name);
         self.record_change(name);
         self.users.remove_mut(name)
     }
@@ -342,8 +359,28 @@ impl AccessPolicy {
         })
     }
 
-    fn remove_digests(&mut self, name: &str) {
+    /// Returns `true` if a stored user or role has a deny for consuming messages that can apply in a
+    /// tenant. The denies of the default tenant count for every tenant, which its users may select.
+    pub fn has_consume_deny(&self, tenant: &str) -> bool {
+        let has_entry = |tenant: &str| {
+            [&self.denied_users, &self.denied_roles].into_iter().any(|index| {
+                let mut from = index.range((tenant.to_owned(), String::new())..);
+                from.next().is_some_and(|(found, _)| found == tenant)
+            })
+        };
+        has_entry("") || has_entry(tenant)
+    }
+
+    fn remove_from_denied_roles(&mut self, name: &str) {
+        let Some(role) = self.roles.get(name) else { return };
+        for tenant in denied_tenants(role) {
+            self.denied_roles.remove_mut(&(tenant.to_owned(), name.to_owned()));
+        }
+    }
+
+    fn remove_from_indexes(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
+        self.denied_users.remove_mut(&(user.tenant.clone(), user.name.clone()));
         for token in digests_of(user) {
             self.digest_index.remove_mut(&token);
         }
@@ -360,6 +397,11 @@ impl AccessPolicy {
         }
         if self.roles.len() >= OBJECTS_MAX && !self.roles.contains_key(&role.name) {
             return Err(AccessPolicyError::TooMany);
+        }
+
+        self.remove_from_denied_roles(&role.name);
+        for tenant in denied_tenants(&role) {
+            self.denied_roles.insert_mut((tenant.to_owned(), role.name.clone()));
         }
         Arc::make_mut(&mut self.roles).insert(role.name.clone(), Arc::new(role));
         Ok(())
@@ -385,6 +427,7 @@ impl AccessPolicy {
         }
 
         self.put_quota(Grantee::Role(name.to_owned()), Quota::default());
+        self.remove_from_denied_roles(name);
         Arc::make_mut(&mut self.roles).remove(name);
         Ok(true)
     }

@@ -574,6 +574,13 @@ impl Authorizer {
         self.inboxes.release(conn, number..=number);
     }
 
+    /// Returns `true` if a connected client, or a stored user or role, has a deny for consuming.
+    pub(crate) fn has_consume_deny(&self) -> bool {
+        self.read(|state| {
+            state.any_consume_deny || state.policy.has_consume_deny(&state.captures.tenant)
+        })
+    }
+
     /// Checks that a connection can receive a message from a queue that it consumes.
     pub(crate) fn check_queued(
         &self,

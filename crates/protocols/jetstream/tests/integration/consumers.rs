@@ -271,6 +271,25 @@ fn events_of_a_consumer_are_announced() {
 }
 
 #[test]
+fn advisory_omits_the_reason_while_a_user_of_the_tenant_has_a_deny() {
+    for (tenant, grant, reason) in [
+        ("", "deny consume stream S", "null"),
+        ("", "deny all subject s/**", "null"),
+        ("", "deny publish subject s/**", "'card 42'"),
+        ("acme", "deny consume stream S", "'card 42'"),
+    ] {
+        let js = with_consumer("", "a");
+        js.server.create_tenant("acme");
+        js.server.put_user(tenant, "eve", &[grant]);
+        let events = js.nats.subscribe("$JS.EVENT.ADVISORY.CONSUMER.MSG_TERMINATED.>");
+
+        js.answer(&only(js.pull("")), "+TERM card 42");
+
+        assert_has(&js.nats.receive(events).json(), &format!("'stream_seq':1,'reason':{reason}"));
+    }
+}
+
+#[test]
 fn paused_consumer_delivers_nothing_until_its_time() {
     let js = with_consumer("'pause_until':'2027-01-15T08:00:09Z'", "a");
     let pull = js.start_pull("");

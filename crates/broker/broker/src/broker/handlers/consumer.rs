@@ -250,7 +250,14 @@ impl TenantHandle {
         cx: &mut RequestContext<'_>,
         advisories: Vec<ConsumerAdvisory>,
     ) {
-        for advisory in advisories {
+        for mut advisory in advisories {
+            // A reason can quote its record, whose denies do not cover the advisory (ADR 161).
+            if let AdvisoryKind::Terminated(reason) = &mut advisory.kind
+                && cx.shared.authorizer.has_consume_deny()
+            {
+                reason.clear();
+            }
+
             let id = random_id(&mut self.broker.lock().random);
             let protocols = &cx.shared.protocols.0;
             let unix_ms = cx.now.unix_ms;
