@@ -27,6 +27,8 @@
 //!
 //! If a promoted stream still has records in its predecessor log, they are cleaned first.
 
+mod cleaner_state;
+
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher};
 use std::time::Duration;
@@ -39,6 +41,7 @@ use model::render;
 use model::subject::Subject;
 use storage::{Bounds, Engine, LogId, Op, ReadError, ReadLimits, WriteMode, batch, ranges};
 
+use self::cleaner_state::{CleanerState, cleaner_state_key};
 use super::{StreamEvent, StreamTimer};
 use crate::context::metrics::{Counters, add};
 use crate::context::tables::table;
@@ -71,62 +74,6 @@ const KEYS_SHARE: u64 = 2;
 const KEY_BYTES: usize = 48;
 /// Maximum number of logs checked per maintenance tick.
 const LOGS_PER_TICK: usize = 1_024;
-/// Number of tombstone marks per delete-retention period. Marks that are closer together are
-/// merged.
-const MARKS_MAX: u64 = 16;
-
-/// The cleaning progress of a log. All fields except `skippable_end` are stored in a row.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct CleanerState {
-    /// Below this offset, each key occurs at most once.
-    cleaned: u64,
-    /// Pairs of an offset and the engine time at which the tombstones below it were first cleaned
-    /// past.
-    marks: Vec<(u64, i64)>,
-    /// Below this offset, the stream's records in the predecessor log all have a value and no key
-    /// other than their subject name.
-    skippable_end: u64,
-}
-
-impl CleanerState {
-    fn read(row: Bytes) -> Option<Self> {
-        let mut row = catalog::row::Reader::new(row).ok()?;
-        let cleaned = row.number().ok()?;
-        let mut marks = Vec::new();
-        while !row.is_done() {
-            marks.push((row.number().ok()?, row.number().ok()?.cast_signed()));
-        }
-        Some(Self { cleaned, marks, skippable_end: 0 })
-    }
-
-    fn op(&self, log: LogId) -> Op {
-        let row = catalog::row::Writer::default().number(self.cleaned);
-        let row = self.marks.iter().fold(row, |row, (offset, clock_ms)| {
-            row.number(*offset).number(clock_ms.cast_unsigned())
-        });
-        Op::Put { table: table::COMPACTION, key: cleaner_state_key(log), value: row.finish() }
-    }
-
-    /// Records that the log was cleaned up to `upper` and that a tombstone remains. Marks that are
-    /// close in time are merged into the later one, so a tombstone is never removed early.
-    fn add_mark(&mut self, upper: u64, now_ms: i64, retention_ms: u64) {
-        let close = retention_ms / MARKS_MAX;
-        if let [.., (_, before), (_, last)] = self.marks[..]
-            && last.abs_diff(before) < close
-        {
-            self.marks.pop();
-        }
-        self.marks.push((upper, now_ms));
-    }
-
-    /// Returns the offset below which tombstones have passed the delete retention.
-    fn tombstones_upto(&self, now_ms: i64, retention_ms: u64) -> u64 {
-        let due = |(_, at_ms): &&(u64, i64)| {
-            u64::try_from(now_ms.saturating_sub(*at_ms)).is_ok_and(|age| age >= retention_ms)
-        };
-        self.marks.iter().filter(due).map(|(offset, _)| *offset).max().unwrap_or(0)
-    }
-}
 
 /// The end offset and the settings of a log. A log that needed no run is not examined again until
 /// one of them changes.
@@ -231,30 +178,45 @@ impl Compactor {
     /// Adds a log to the waiting ones if it needs a run.
     fn enqueue_if_due(&mut self, cx: &impl Context, stream: &Stream, log: LogId) {
         let since_ms = cx.engine().clock_ms();
-        if !self.waiting.contains_key(&log)
-            && !self.is_paused(log, since_ms)
-            && let Some(due) = self.plan(cx, stream, log)
-        {
-            // This bound holds even if the ages of the records cannot be read.
-            let max_lag_ms = due.dirty_percent.and(stream.retention.compaction.max_lag_ms);
-            let lag_exceeded_ms = max_lag_ms.map(|lag_ms| add_ms(since_ms, lag_ms));
-            let stream = stream.name.clone();
-            let dirty_percent = due.dirty_percent.unwrap_or(0);
-            let waiting = WaitingLog { stream, since_ms, lag_exceeded_ms, dirty_percent };
-            self.waiting.insert(log, waiting);
+        if self.waiting.contains_key(&log) || self.is_paused(log, since_ms) {
+            return;
         }
+        let dirty_percent = match self.plan(cx, stream, log) {
+            Some(due) => due.dirty_percent,
+            // An open transaction prevents the run. The log waits all the same, so it can be overdue.
+            None if self.is_late(cx, stream, log) => None,
+            None => return,
+        };
+
+        // This bound holds even if the ages of the records cannot be read.
+        let max_lag_ms = dirty_percent.and(stream.retention.compaction.max_lag_ms);
+        let waiting = WaitingLog {
+            stream: stream.name.clone(),
+            since_ms,
+            lag_exceeded_ms: max_lag_ms.map(|lag_ms| add_ms(since_ms, lag_ms)),
+            dirty_percent: dirty_percent.unwrap_or(0),
+        };
+        self.waiting.insert(log, waiting);
+    }
+
+    /// Returns `true` if a log has a dirty record that is older than the stream's maximum lag.
+    fn is_late(&self, cx: &impl Context, stream: &Stream, log: LogId) -> bool {
+        let (Some(progress), Some(bounds)) = (self.logs.get(&log), cx.engine().bounds(log)) else {
+            return false;
+        };
+        let cleaned = progress.state.cleaned.max(bounds.first);
+        let has_dirty_records = cleaned < bounds.end || bounds.unstable > 0;
+        has_dirty_records && cx.is_local(log) && exceeds_max_lag(cx, stream, log, cleaned)
     }
 
     /// Notes when a waiting log exceeds its maximum lag, which can be long after it became due.
     fn check_max_lag(&mut self, cx: &impl Context, stream: &Stream, log: LogId) {
-        let Some(waiting) = self.waiting.get_mut(&log) else { return };
+        let Some(waiting) = self.waiting.get(&log) else { return };
         let now_ms = cx.engine().clock_ms();
         if waiting.lag_exceeded_ms.is_none_or(|time_ms| time_ms > now_ms)
-            && let Some(progress) = self.logs.get(&log)
-            && let Some(bounds) = cx.engine().bounds(log)
-            && exceeds_max_lag(cx, stream, log, progress.state.cleaned.max(bounds.first))
+            && self.is_late(cx, stream, log)
         {
-            waiting.lag_exceeded_ms = Some(now_ms);
+            self.waiting.entry(log).and_modify(|waiting| waiting.lag_exceeded_ms = Some(now_ms));
         }
     }
 
@@ -301,7 +263,7 @@ impl Compactor {
         }))
     }
 
-    /// Takes logs from the round until one still needs a run. The others stop waiting.
+    /// Takes logs from the round until one can have its run. Those that need none stop waiting.
     fn next_due_log<'a>(&mut self, cx: &impl Context, catalog: &'a Catalog) -> Option<NextLog<'a>> {
         while let Some(log) = self.round.pop() {
             // Check again, because the stream can have been altered or deleted meanwhile.
@@ -309,9 +271,13 @@ impl Compactor {
                 && let Some(stream) = catalog.stream(&waiting.stream)
                 && stream.retention.cleanup.compacts()
                 && stream.logs.contains(&log.0)
-                && let Some(due) = self.plan(cx, stream, log)
             {
-                return Some(NextLog { log, stream, due });
+                if let Some(due) = self.plan(cx, stream, log) {
+                    return Some(NextLog { log, stream, due });
+                }
+                if self.is_late(cx, stream, log) {
+                    continue;
+                }
             }
             self.waiting.remove(&log);
         }
@@ -897,10 +863,6 @@ fn excluded_offsets(
     Ok(Excluded { offsets, unread_from })
 }
 
-fn cleaner_state_key(log: LogId) -> Bytes {
-    Bytes::copy_from_slice(&log.0.to_be_bytes())
-}
-
 /// Returns the operation that removes the cleaner state of a deleted log.
 pub(crate) fn remove_cleaner_state_op(log: LogId) -> Op {
     Op::Remove { table: table::COMPACTION, key: cleaner_state_key(log) }
@@ -951,33 +913,6 @@ fn cleanable_end(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn tombstone_never_expires_early_when_log_is_cleaned_often() {
-        const RETENTION: u64 = 1_600;
-        let mut state = CleanerState::default();
-        for now_ms in 0..10_000_i64 {
-            state.add_mark(now_ms.unsigned_abs() + 1, now_ms, RETENTION);
-            assert!(state.marks.len() < 3_000, "bounded");
-            let upto = state.tombstones_upto(now_ms, RETENTION);
-            // Offset `n` was cleaned past at time `n`.
-            assert!(upto <= (now_ms.unsigned_abs() + 1).saturating_sub(RETENTION), "at {now_ms}");
-            state.marks.retain(|(offset, _)| *offset > upto);
-            assert!(state.marks.len() as u64 <= MARKS_MAX + 3, "{}", state.marks.len());
-            if now_ms > 5_000 {
-                let late = now_ms.unsigned_abs() + 1 - upto;
-                assert!(upto == 0 || late <= 2 * RETENTION + 300, "{late} at {now_ms}");
-            }
-        }
-    }
-
-    #[test]
-    fn cleaner_state_round_trips() {
-        let state = CleanerState { cleaned: 7, marks: vec![(3, -1), (7, 5)], skippable_end: 0 };
-        let Op::Put { value, .. } = state.op(LogId(1)) else { panic!("expected a put") };
-        assert_eq!(CleanerState::read(value), Some(state));
-        assert_eq!(CleanerState::read(Bytes::from_static(&[1, 8, 0])), None);
-    }
 
     #[test]
     fn offset_map_rejects_new_keys_when_full() {

@@ -67,8 +67,9 @@ fn pull(no_ack: bool) -> Request {
 
 #[test]
 fn all_tests_pass_when_no_record_is_resident() {
-    // These modules do not use the harness's engine, or use a cold engine of their own.
-    let skipped = ["background::", "cold_reads::", "exactly_once::", "order::"]
+    // These tests do not use the harness's engine, or use a cold engine of their own.
+    let late_compaction = "compaction::erasure_is_overdue_while_a_compaction";
+    let skipped = ["background::", "cold_reads::", "exactly_once::", "order::", late_compaction]
         .map(|name| format!("--skip={name}"));
     let mut tests = Command::new(std::env::current_exe().unwrap());
     let output = tests.env(COLD_READS, "1").arg("--quiet").args(skipped).output().unwrap();

@@ -339,6 +339,29 @@ fn erasure_is_overdue_while_a_compaction_exceeds_its_max_lag() {
 }
 
 #[test]
+fn erasure_is_overdue_while_an_open_transaction_prevents_the_compaction() {
+    let mut broker = setup();
+    let compaction = Compaction { max_lag_ms: Some(1_000), ..eager() };
+    declare(&mut broker, "t", "t", compacted(compaction));
+    append(&mut broker, "t", &[(Some("a"), Some("1"))]);
+    let engine = broker.engine.clone();
+    let has_one = |log: &LogId| engine.bounds(*log).is_some_and(|bounds| bounds.end == 1);
+    let log = (1..60).map(LogId).find(has_one).unwrap();
+    let open = client_batch(&[(Some("b"), Some("1"))]);
+    append_as_producer(&*engine, log, open, BatchKind::Transactional, 0);
+    append(&mut broker, "t", &[(Some("a"), None)]);
+
+    (0..30).for_each(|_| advance_secs(&mut broker, 1));
+    assert!(delay_secs(&broker, "erasure") > 10);
+
+    let marker = batch::marker(1, 0, TransactionOutcome::Abort, 1_000);
+    append_as_producer(&*engine, log, marker, BatchKind::Abort, -1);
+    compact(&mut broker);
+    assert_eq!(all(&mut broker, "t"), [(2, "a".to_owned(), None)]);
+    assert_eq!(delay_secs(&broker, "erasure"), 0);
+}
+
+#[test]
 fn compaction_skips_records_younger_than_min_lag() {
     let mut broker = setup();
     let compaction = Compaction { min_lag_ms: Some(60_000), ..eager() };
