@@ -1,8 +1,9 @@
 //! Decodes stored batches in bounded steps, and shares large batches among their readers.
 //!
 //! A producer's batch can hold 100,000 records, while a reader takes a few hundred at a time. The
-//! cache keeps such a batch decompressed and indexed between reads. The messages of all readers
-//! are slices of the cached batch, so a large payload is in memory only once.
+//! cache keeps such a batch decompressed and indexed between reads. A message that is most of its
+//! batch is a slice of it, so a large payload is in memory only once. Smaller ones are copied out of
+//! a large batch: a slice would keep the whole batch alive, and its holder is charged only for itself.
 //!
 //! Entries are found by their content, so compaction and deletion need not invalidate them.
 
@@ -19,6 +20,8 @@ use super::message::message_of;
 
 /// Minimum decompressed size of a cached batch in bytes.
 const LARGE_BYTES: usize = 16 * 1024;
+/// The decompressed size of a batch from which its small messages are copied.
+const COPIED_FROM_BYTES: usize = 64 * 1024;
 /// Limits of the cache. The newest batch is kept even if it exceeds them on its own.
 const ENTRIES_MAX: usize = 32;
 const QUOTA_PERCENT: u64 = 12;
@@ -94,8 +97,12 @@ impl BatchCache {
                         step.next = Some(view.offset);
                         break 'batches;
                     }
-                    let Some(message) = message_of(stored, &view, built_by) else { continue };
-                    message_bytes += MESSAGE_BYTES + message.record.size();
+                    let Some(mut message) = message_of(stored, &view, built_by) else { continue };
+                    let size = message.record.size();
+                    if records.memory() >= COPIED_FROM_BYTES.max(2 * size) {
+                        broker_api::detach(Arc::get_mut(&mut message).expect("the message is new"));
+                    }
+                    message_bytes += MESSAGE_BYTES + size;
                     step.messages.push((view.offset, message));
                 }
 
@@ -217,19 +224,37 @@ mod tests {
 
     use super::*;
 
+    /// Returns a batch whose values have these sizes.
+    fn batch_of(sizes: &[usize]) -> StoredBatch {
+        let records = (0..).zip(sizes).map(|(offset, &size)| {
+            let mut tail = BytesMut::new();
+            batch::put_varint(&mut tail, -1);
+            batch::put_varint(&mut tail, size.try_into().unwrap());
+            tail.resize(tail.len() + size, 0);
+            batch::put_varint(&mut tail, 0);
+            batch::EncodedRecord { offset, timestamp_ms: 0, tail }
+        });
+        let bytes = batch::build(records, batch::BuiltBy::Broker);
+        let subjects = Subjects::One(Subject::from_canonical("a".into()).unwrap());
+        StoredBatch { base: 0, last: sizes.len() as u64 - 1, max_timestamp_ms: 0, bytes, subjects }
+    }
+
+    #[test]
+    fn only_a_message_that_is_most_of_a_large_batch_keeps_it_alive() {
+        let batches = [batch_of(&[100, 1 << 20])];
+        let limits = StepLimits { records: 2, bytes: usize::MAX };
+        let step = BatchCache::new(Arc::default()).decode(&batches, 0, limits);
+
+        let is_slice = |(_, message): &(u64, Arc<Message>)| {
+            let value = message.record.value.as_ref().unwrap();
+            batches[0].bytes.as_ptr_range().contains(&value.as_ptr())
+        };
+        assert_eq!(Vec::from_iter(step.messages.iter().map(is_slice)), [false, true]);
+    }
+
     #[test]
     fn batch_leaves_the_cache_after_its_read_when_it_would_crowd_out_its_receiver() {
-        const VALUE_BYTES: usize = 3 << 20;
-        let mut tail = BytesMut::new();
-        batch::put_varint(&mut tail, -1);
-        batch::put_varint(&mut tail, VALUE_BYTES.try_into().unwrap());
-        tail.resize(tail.len() + VALUE_BYTES, 0);
-        batch::put_varint(&mut tail, 0);
-        let record = batch::EncodedRecord { offset: 0, timestamp_ms: 0, tail };
-        let bytes = batch::build([record], batch::BuiltBy::Broker);
-        let subjects = Subjects::One(Subject::from_canonical("a".into()).unwrap());
-        let batches = [StoredBatch { base: 0, last: 0, max_timestamp_ms: 0, bytes, subjects }];
-
+        let batches = [batch_of(&[3 << 20])];
         for (quota, is_kept) in [(64 << 20, true), (6 << 20, false)] {
             let account = Arc::<MemoryAccount>::default();
             account.set_quota(quota);
