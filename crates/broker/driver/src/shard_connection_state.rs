@@ -60,6 +60,11 @@ impl ShardConnectionCommand {
     pub(crate) fn changes_leader(&self) -> bool {
         matches!(self, Self::Epoch(_) | Self::Handover(_))
     }
+
+    /// Returns `true` for the first step of a handover.
+    pub(crate) fn begins_handover(&self) -> bool {
+        matches!(self, Self::Handover(HandoverStep::HoldRequests))
+    }
 }
 
 /// A worker's request for a shard connection to another worker, for direct routes (ADR 95).

@@ -124,6 +124,15 @@ impl<C> Jobs<C> {
         debug_assert!(was_known, "every waiting job has its id in the set");
         Some(message)
     }
+
+    /// Removes the jobs of one shard, and returns them in their order.
+    pub(super) fn take_of(&mut self, shard: ShardId) -> Vec<WorkerMessage<C>> {
+        self.ids.retain(|(of_shard, _)| *of_shard != shard);
+        let all = std::mem::take(&mut self.waiting).into_iter();
+        let (taken, others) = all.partition(|(_, message)| message.shard() == shard);
+        self.waiting = others;
+        taken.into_iter().map(|(_, message)| message).collect()
+    }
 }
 
 /// The tenants that have work on one worker.

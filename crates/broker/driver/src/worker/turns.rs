@@ -12,6 +12,7 @@
 use std::time::{Duration, Instant};
 
 use broker::{BrokerEvent, ConnectionSink, JobId, TenantId};
+use broker_api::ShardId;
 
 use crate::broker_access::BrokerApi;
 use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
@@ -46,6 +47,9 @@ impl<R: BrokerApi> Worker<R> {
                 Timing::InTurn(tenant) => self.keep_for_turn(tenant, message),
                 Timing::Barrier => {
                     self.handle_waiting_messages();
+                    if ends_work_of_shard(&message) {
+                        self.finish_jobs(message.shard());
+                    }
                     self.handle_message(message);
                 }
             }
@@ -109,18 +113,15 @@ impl<R: BrokerApi> Worker<R> {
         self.scheduler.push_message(tenant, message);
     }
 
-    /// Handles the messages and jobs of all tenants, whatever time that takes.
+    /// Handles the messages of all tenants without a time limit. It sets their jobs aside, which
+    /// can take seconds.
     #[cold]
     fn handle_waiting_messages(&mut self) {
         for tenant in self.scheduler.tenants().clone() {
-            while let Some(message) = self
-                .scheduler
-                .pop_message(tenant)
-                .or_else(|| self.scheduler.work(tenant).jobs.pop())
-            {
-                self.handle_message(message);
-                if self.table.should_drain() {
-                    self.drain_all_inboxes();
+            while let Some(message) = self.scheduler.pop_message(tenant) {
+                match job_of::<R>(&message) {
+                    Some(id) => self.scheduler.work(tenant).jobs.push(id, message),
+                    None => self.handle_between_turns(message),
                 }
             }
 
@@ -128,6 +129,23 @@ impl<R: BrokerApi> Worker<R> {
             if let Stage::Messages { remaining } = &mut self.scheduler.work(tenant).stage {
                 *remaining = 0;
             }
+        }
+    }
+
+    /// Handles the jobs of a shard whose kernel has stopped its deliveries, which makes them short.
+    #[cold]
+    fn finish_jobs(&mut self, shard: ShardId) {
+        for tenant in self.scheduler.tenants().clone() {
+            for message in self.scheduler.work(tenant).jobs.take_of(shard) {
+                self.handle_between_turns(message);
+            }
+        }
+    }
+
+    fn handle_between_turns(&mut self, message: WorkerMessage<R::Completion>) {
+        self.handle_message(message);
+        if self.table.should_drain() {
+            self.drain_all_inboxes();
         }
     }
 
@@ -410,6 +428,17 @@ fn event_timing(tenant: TenantId, event: Option<&BrokerEvent>) -> Timing {
     } else {
         Timing::InTurn(tenant)
     }
+}
+
+/// Returns `true` if no earlier job of its shard may follow a barrier. During the first step of a
+/// handover, the kernel still works as usual.
+#[cfg_attr(not(feature = "cluster"), expect(unused_variables, reason = "there is no handover"))]
+fn ends_work_of_shard<C>(barrier: &WorkerMessage<C>) -> bool {
+    #[cfg(feature = "cluster")]
+    if let WorkerMessage::ShardConnection(_, command) = barrier {
+        return !command.begins_handover();
+    }
+    true
 }
 
 /// Returns the id of a message that is a job.
