@@ -320,6 +320,10 @@ impl Maintenance {
         }
 
         let mut outcome = self.next_step_with_reserve(sync_barrier);
+        let is_stalled = outcome.as_ref().is_err_and(MaintenanceError::is_full)
+            && self.pool.reserve.is_released();
+        self.pool.is_maintenance_stalled.store(is_stalled, Ordering::Relaxed);
+
         let is_idle = matches!(outcome, Ok(false));
         if is_idle {
             outcome = self.maintain_reserve().map(|()| false);
@@ -344,6 +348,9 @@ impl Maintenance {
             let has_space = self.try_release_reserve(error);
             if has_space {
                 return self.next_step(sync_barrier);
+            }
+            if self.try_release_segment() {
+                return self.next_step(sync_barrier).inspect_err(|_| self.restore_segments());
             }
         }
         outcome

@@ -26,6 +26,7 @@
 //! failed fsync fails both.
 
 pub(crate) mod classify;
+mod deletions;
 pub(crate) mod encode;
 pub(crate) mod in_flight;
 mod prepare;
@@ -257,7 +258,9 @@ impl WalWriter {
         let has_data = batch.has_data();
         let control_writes = if has_data { batch.copy_control_writes() } else { Vec::new() };
         let priority = if has_data { AllocPriority::Data } else { AllocPriority::Control };
+        let may_use_kept_space = !has_data && self.admit_deletion(&batch);
         let (mut in_flight, steps) = self.plan(batch);
+        in_flight.may_use_kept_space = may_use_kept_space;
         if let Err(error) = self.write_group(&mut in_flight, steps, priority) {
             self.await_sync();
             // If the previous group's fsync has failed, report that instead, because this group was
@@ -399,6 +402,10 @@ impl WalWriter {
         }
 
         let has_data = priority == AllocPriority::Data;
+        if !has_data && !in_flight.may_use_kept_space && in_flight.group.frames() > 0 {
+            self.keep_space_for_deletions(in_flight.group.length())
+                .map_err(|error| self.on_control_write_error(&error))?;
+        }
         match self.write(&mut in_flight.group, priority) {
             Ok(placed) => {
                 in_flight.placed = Some(placed);
@@ -963,7 +970,8 @@ impl WalWriter {
         let mutations = self.read_state.state().end_leases();
         let steps: Vec<_> = mutations.into_iter().map(PlanStep::Mutation).collect();
         if !self.wal.poisoned() {
-            let mut in_flight = InFlightGroup { sync: true, ..InFlightGroup::default() };
+            let mut in_flight =
+                InFlightGroup { sync: true, may_use_kept_space: true, ..InFlightGroup::default() };
             match self.write_group(&mut in_flight, steps, AllocPriority::Control) {
                 Ok(()) => {
                     let prefers_background = false;

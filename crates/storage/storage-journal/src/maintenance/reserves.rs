@@ -38,6 +38,24 @@ impl Maintenance {
         released
     }
 
+    /// Releases a reserved segment if the space of the reserve file is gone, and a deletion needs a
+    /// checkpoint to take effect. Returns `true` if space was released.
+    ///
+    /// Without a deletion the segment stays, because another process could take its space too.
+    pub(super) fn try_release_segment(&self) -> bool {
+        !self.must_keep_reserve
+            && self.pool.reserve.is_released()
+            && self.pool.has_recent_deletion()
+            && self.pool.release_reserved_file()
+    }
+
+    /// Takes back the space of a released segment that has not helped.
+    pub(super) fn restore_segments(&self) {
+        if let Err(error) = self.pool.restore_reserve() {
+            tracing::debug!(%error, "failed to restore the reserved WAL segments");
+        }
+    }
+
     /// Restores or resizes the reserve file while there is no other work.
     pub(super) fn maintain_reserve(&mut self) -> Result<(), MaintenanceError> {
         // Even a pool without reserved files can have released the reserve file of an earlier start.

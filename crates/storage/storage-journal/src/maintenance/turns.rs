@@ -134,7 +134,14 @@ impl Maintenance {
             // An engine without threads must not depend on the time.
             let can_wait = !self.options.retry.is_zero() && !self.is_flush_urgent();
             let urgency = if can_wait { Urgency::Spread } else { Urgency::Fast };
-            return self.flush(last, urgency, sync).map(|()| true);
+            let flushed = self.flush(last, urgency, sync);
+            // A checkpoint needs less space than a flush, and lets the dead files be removed.
+            let lacks_space = flushed.as_ref().is_err_and(MaintenanceError::is_full)
+                && self.pool.reserve.is_released();
+            if lacks_space && !self.dead.is_empty() {
+                return self.save(None, sync).map(|()| true);
+            }
+            return flushed.map(|()| true);
         }
 
         let needs_checkpoint = !self.dead.is_empty()

@@ -25,7 +25,7 @@
 
 use std::cmp::Reverse;
 use std::io;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -48,6 +48,8 @@ const RESERVED_SEGMENTS: u64 = RESERVE as u64 + 2;
 const CHUNK_BYTES: u64 = 256 << 10;
 /// The delay after a failed allocation.
 const RETRY: Duration = Duration::from_secs(1);
+/// How long retention and maintenance may use the last reserved space after a deletion.
+const DELETION_PERIOD: Duration = Duration::from_secs(30);
 
 /// The priority of a request for WAL space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,6 +109,9 @@ pub(crate) struct SegmentPool {
     pub(crate) reserve: Reserve,
     /// The number of groups written.
     pub(crate) groups: AtomicU64,
+    /// The last step of maintenance has found no space, although the reserve file was released. No
+    /// closed segment then returns to the pool.
+    pub(crate) is_maintenance_stalled: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -125,6 +130,8 @@ struct PoolState {
     next_number: u64,
     /// The earliest time for the next allocation attempt.
     not_before: Option<Instant>,
+    /// When the last deletion was requested on a full disk.
+    deletion_at: Option<Instant>,
     /// `true` if the state changed since the last wait.
     changed: bool,
     closed: bool,
@@ -171,6 +178,7 @@ impl SegmentPool {
             wake: Condvar::new(),
             erased_below: Mutex::new(0),
             groups: AtomicU64::new(0),
+            is_maintenance_stalled: AtomicBool::new(false),
         };
         (pool, useless)
     }
@@ -331,6 +339,32 @@ impl SegmentPool {
         released
     }
 
+    /// Returns `true` if the pool keeps reserved files, and one of them is missing.
+    pub(crate) fn lacks_reserved_file(&self) -> bool {
+        self.has_reserve() && self.len() < RESERVE
+    }
+
+    /// Records that a deletion was requested on a full disk.
+    pub(crate) fn note_deletion(&self) {
+        self.state().deletion_at = Some(Instant::now());
+    }
+
+    /// Returns `true` during [`DELETION_PERIOD`] after [`Self::note_deletion`].
+    pub(crate) fn has_recent_deletion(&self) -> bool {
+        self.state().deletion_at.is_some_and(|time| time.elapsed() < DELETION_PERIOD)
+    }
+
+    /// Removes a reserved file, so that maintenance can use its space. Returns `false` if there is
+    /// none.
+    pub(crate) fn release_reserved_file(&self) -> bool {
+        let _files = self.lock_files();
+        let Some(free) = self.take(AllocPriority::Reserved) else { return false };
+        // The preallocator must not take the space back at once.
+        self.state().not_before = Some(Instant::now() + RETRY);
+        self.discard(free);
+        true
+    }
+
     /// Returns the current maximum number of files.
     fn capacity(&self) -> usize {
         if self.reserve.is_released() { RESERVE } else { self.options.capacity() }
@@ -359,7 +393,7 @@ impl SegmentPool {
     ///
     /// Returns any I/O error.
     pub(crate) fn restore_reserve(&self) -> io::Result<()> {
-        while self.has_reserve() && self.len() < RESERVE {
+        while self.lacks_reserved_file() {
             self.allocate_file()?;
         }
         Ok(())

@@ -31,7 +31,7 @@ use crate::format::frame::{Frame, FrameError};
 use crate::format::group::{self, ALIGN, GROUP_BYTES_MAX, GroupError, GroupHeader};
 use crate::fs::vfs::{self, Vfs};
 use crate::random::Random;
-use crate::wal::pool::{AllocPriority, PoolOptions, SegmentPool};
+use crate::wal::pool::{AllocPriority, PoolOptions, RESERVE, SegmentPool};
 use crate::wal::segment::{self, FIRST_GROUP, HeaderError, Segment, SegmentHeader};
 use crate::wal::sizing::SegmentSizer;
 use crate::wal::{self, Clocks, Segments, Wal, WalOptions, durable_mark};
@@ -134,7 +134,7 @@ pub(crate) enum WalOwner {
 ///
 /// # Errors
 ///
-/// Returns [`OpenError`]. The existing segments are then unchanged.
+/// Returns [`OpenError`]. The groups of the existing segments are then unchanged.
 pub fn open(
     vfs: Arc<dyn Vfs>,
     start: RecoveryOptions,
@@ -209,6 +209,11 @@ pub(crate) fn open_as(
     };
     let copied = CopiedGroups::build(&tail, &header)?;
     let end = FIRST_GROUP + copied.bytes.len() as u64;
+    // On a full disk, the new segment first gets the space that the newest one has not used.
+    if pool.len() < RESERVE {
+        let unproven_bytes: u64 = tail.unproven.iter().map(|(group, _)| group.padded()).sum();
+        truncate_unused(&newest, tail.proven_end + unproven_bytes);
+    }
     let current = store_and_replay_unproven(vfs.as_ref(), &pool, header, copied, visit)?;
 
     for name in chain.leftovers {
@@ -270,14 +275,18 @@ pub(crate) fn after_downtime(stored: Clocks, wall_ms: i64, max_downtime_ms: i64)
 fn truncate_closed(closed: &[Arc<Segment>], current: &Arc<Segment>) {
     let next = closed.iter().skip(1).chain([current]);
     for (segment, next) in closed.iter().zip(next) {
-        let end = next.header.previous_end;
-        // The manifest records the length of a segment that has become a data file.
-        if segment.length() > end
-            && !segment.file().is_linked()
-            && let Err(error) = segment.truncate(end)
-        {
-            tracing::debug!(%error, "failed to truncate a closed WAL segment");
-        }
+        truncate_unused(segment, next.header.previous_end);
+    }
+}
+
+/// Frees the space of a segment after `end`, where its last valid group ends.
+fn truncate_unused(segment: &Segment, end: u64) {
+    // The manifest records the length of a segment that has become a data file.
+    if segment.length() > end
+        && !segment.file().is_linked()
+        && let Err(error) = segment.truncate(end)
+    {
+        tracing::debug!(%error, "failed to truncate a WAL segment");
     }
 }
 

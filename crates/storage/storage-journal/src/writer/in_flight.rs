@@ -113,6 +113,8 @@ pub(crate) struct InFlightGroup {
     pub(crate) removals: storage::RemovalCounts,
     /// `true` if the group must be synced before it completes.
     pub(crate) sync: bool,
+    /// `true` if the group may use the space that is kept for [deletions](super::deletions).
+    pub(crate) may_use_kept_space: bool,
     /// `true` if a deferred fsync should use the short interval.
     pub(crate) urgent: bool,
     pub(crate) since: Option<Instant>,

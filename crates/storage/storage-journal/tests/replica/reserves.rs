@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use storage::replica::{EntryId, Replica};
-use storage::{Engine, Health, Op, SubmitError, WriteBatch, WriteMode, suite};
+use storage::{Engine, Health, LogId, Op, SubmitError, WriteBatch, WriteMode, suite};
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::{JournalEngine, JournalReplica, Options};
 
@@ -188,4 +188,101 @@ fn node_without_space_for_its_reserves_refuses_data_until_they_fit() {
     assert!(disk.contents("maintenance.reserve").is_some());
     assert_eq!(journal.metrics().pool_segments, 2);
     suite::commit(&journal, create(WriteMode::Durable)).expect("creates");
+}
+
+/// The log whose records must survive while [`LOG`] is deleted.
+const OTHER_LOG: LogId = LogId(2);
+
+fn open_without_threads(disk: &SimFs) -> JournalEngine {
+    let options = Options { segment_bytes: 256 << 10, ..options() };
+    JournalEngine::open_inline(Arc::new(disk.clone()), options).expect("opens")
+}
+
+fn maintain(journal: &JournalEngine) {
+    while journal.maintain() {}
+}
+
+/// Returns an engine whose reserves small control writes have used up, while another process has
+/// taken all free space, including that of the reserve file.
+fn with_used_up_reserves(disk: &SimFs) -> JournalEngine {
+    let journal = open_without_threads(disk);
+    suite::commit(&journal, create(WriteMode::Durable)).expect("creates");
+    let create_other = Op::CreateLog { log: OTHER_LOG, mode: WriteMode::Durable, first: 0 };
+    suite::commit(&journal, write(create_other)).expect("creates");
+    for _ in 0..200 {
+        suite::commit(&journal, record(20_000)).expect("space");
+        maintain(&journal);
+    }
+
+    // The other process is faster than maintenance, so it also gets the space that is released.
+    let reserve_bytes = disk.contents("maintenance.reserve").expect("exists").len();
+    disk.set_capacity(Some(disk.used_bytes() - reserve_bytes));
+    let other_record = || {
+        let mut write = record(20_000);
+        let Op::Append(append) = &mut write.ops[0] else { panic!("not an append") };
+        append.log = OTHER_LOG;
+        write
+    };
+    while suite::commit(&journal, other_record()).is_ok() {}
+    maintain(&journal);
+    assert!(disk.contents("maintenance.reserve").is_none(), "the reserve file is released");
+
+    let small_write = |number: &u32| {
+        disk.set_capacity(Some(disk.used_bytes()));
+        let row = Op::Put { table: "t", key: "k".into(), value: number.to_string().into() };
+        let write = WriteBatch { ops: vec![Op::UseReserve, row], mode: WriteMode::Durable };
+        suite::commit(&journal, write).is_ok()
+    };
+    let accepted = (0..1_000).take_while(small_write).count();
+    assert!((50..1_000).contains(&accepted), "{accepted}");
+    journal
+}
+
+fn deletions() -> [Vec<Op>; 3] {
+    let policy = storage::RetentionPolicy { max_records: Some(1), ..Default::default() };
+    [
+        vec![Op::DropLog(LOG)],
+        vec![Op::Trim { log: LOG, first: 200 }],
+        vec![Op::UseReserve, Op::SetRetention { log: LOG, policy }],
+    ]
+}
+
+#[test]
+fn deletion_frees_the_disk_after_small_writes_have_used_up_the_reserves() {
+    for ops in deletions() {
+        let disk = SimFs::new(1);
+        let journal = with_used_up_reserves(&disk);
+        let write = WriteBatch { ops: ops.clone(), mode: WriteMode::Durable };
+        assert_eq!(suite::commit(&journal, write).map(drop), Ok(()), "{ops:?}");
+
+        let deadline = Instant::now() + Duration::from_secs(20);
+        let row = || Op::Put { table: "t", key: "new".into(), value: "v".into() };
+        while suite::commit(&journal, crate::node::write(row())).is_err() {
+            assert!(Instant::now() < deadline, "{ops:?}: the disk is still full");
+            maintain(&journal);
+            std::thread::park_timeout(Duration::from_millis(5));
+        }
+    }
+}
+
+#[test]
+fn node_restarts_after_small_writes_have_used_up_the_reserves() {
+    let disk = SimFs::new(1);
+    let journal = with_used_up_reserves(&disk);
+    let disk = disk.crash(CrashModel::Kill);
+    drop(journal);
+
+    disk.set_capacity(Some(disk.used_bytes()));
+    let journal = open_without_threads(&disk);
+    suite::commit(&journal, write(Op::DropLog(LOG))).expect("the reserve");
+}
+
+#[test]
+fn retention_uses_the_last_reserve_only_after_a_requested_deletion() {
+    let journal = with_used_up_reserves(&SimFs::new(1));
+    let expire = || suite::commit(&journal, write(Op::Trim { log: LOG, first: 1 })).map(drop);
+    assert_eq!(expire(), Err(SubmitError::Full));
+
+    suite::commit(&journal, write(Op::DropLog(OTHER_LOG))).expect("the reserve");
+    assert_eq!(expire(), Ok(()));
 }
