@@ -193,6 +193,41 @@ fn deletions_of_retained_messages_use_a_limited_part_of_a_full_disk() {
     assert!(matches!(reply, Reply::Declared(_)), "the operator has another allowance: {reply:?}");
 }
 
+/// Returns a publish to `t/a` without a payload, whose reply waits until it is stored.
+fn empty_publish() -> Publish {
+    let mut record = Record::default();
+    record.make_persistent();
+    let subject = Subject::from_canonical("t/a".into()).unwrap();
+    Publish { ack_level: AckLevel::Stored, ..Publish::new(Address::shared(subject), record) }
+}
+
+#[test]
+fn empty_record_is_accepted_on_a_full_disk_if_it_replaces_the_only_value() {
+    for (limit, is_accepted) in [(2, false), (1, true)] {
+        let mut broker = on_full_disk();
+        let retention = Retention { max_per_subject: Some(limit), ..Retention::default() };
+        assert!(matches!(alter_t(&mut broker, retention), Reply::Declared(_)));
+
+        let reply = broker.request(conn(1), Request::Publish(empty_publish()));
+        assert_eq!(matches!(reply, Some(Reply::Published(_))), is_accepted, "{reply:?}");
+    }
+}
+
+#[test]
+fn deletion_of_a_retained_message_on_a_full_disk_waits_only_behind_a_blocked_publish() {
+    let mut broker = on_full_disk();
+    let blocking = |retain| {
+        let mut publish = Publish { block_when_full: true, ..empty_publish() };
+        publish.record.retain = retain;
+        Request::Publish(publish)
+    };
+    let reply = broker.request(conn(1), blocking(true));
+    assert!(matches!(reply, Some(Reply::Published(_))), "{reply:?}");
+
+    assert!(broker.request(conn(1), blocking(false)).is_none(), "an ordinary publish is blocked");
+    assert!(broker.request(conn(1), blocking(true)).is_none(), "the deletion stays behind it");
+}
+
 #[test]
 fn retention_change_applies_on_next_append_and_survives_restart() {
     let mut broker = setup();

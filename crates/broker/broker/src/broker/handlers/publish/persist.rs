@@ -311,11 +311,21 @@ impl TenantHandle {
         if !routed.is_persistent() && cx.shared.resources.should_drop_transient() {
             return Some(RequestError::ResourceExhausted);
         }
-        let has_blocked_predecessor = options.block_when_full
+        self.has_blocked_predecessor(cx, routed, options).then_some(RequestError::ResourceExhausted)
+    }
+
+    /// Returns `true` if a publish must wait behind the blocked publishes of its connection.
+    #[inline(always)]
+    pub(super) fn has_blocked_predecessor(
+        &self,
+        cx: &RequestContext<'_>,
+        routed: &RoutedPublish,
+        options: &PublishOptions,
+    ) -> bool {
+        options.block_when_full
             && options.origin != PublishOrigin::Unblocked
             && cx.shared.counters.publishes_blocked.load(Ordering::Relaxed) > 0
-            && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn));
-        has_blocked_predecessor.then_some(RequestError::ResourceExhausted)
+            && routed.reply_to.is_some_and(|to| self.broker.lock().blocked.contains(to.conn))
     }
 
     /// Returns the error for a message that lacks memory, disk space or room in the tenant's quota.

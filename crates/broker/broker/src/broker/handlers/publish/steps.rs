@@ -27,35 +27,27 @@ enum DiskSpace {
     Reserve,
 }
 
-/// Returns `true` if a message without capacity is stored all the same, because it is the marker
-/// that deletes a retained message, a key or an object. It then counts against the allowance.
-#[cold]
-fn is_admitted_deletion(
+/// Returns `true` for the marker that deletes a retained message, a key or an object.
+fn is_deletion_marker(
     cx: &RequestContext<'_>,
     routed: &RoutedPublish,
     options: &PublishOptions,
-    rejection: &RequestError,
 ) -> bool {
     /// Maximum size of a marker. That of an object describes the object.
     const MARKER_BYTES_MAX: usize = 4 << 10;
-    /// The stored size of a record besides its content.
-    const OVERHEAD_BYTES: usize = 64;
 
     let record = &routed.message.record;
     let is_rollup =
         options.extras.stream_write.as_ref().is_some_and(|write| write.rollup.is_some());
-    let clears_retained =
-        record.retain && record.value.as_ref().is_none_or(|value| value.is_empty());
-    let is_marker = (is_rollup || clears_retained) && record.size() <= MARKER_BYTES_MAX;
+    let is_empty = record.value.as_ref().is_none_or(|value| value.is_empty());
 
-    // The relay to another shard has no reserve, and a publish that can block must not overtake the
-    // blocked ones of its connection.
+    // All partitions of a stream have the same limits.
     let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
-    let is_local = stream.is_none_or(|stream| stream.logs.iter().all(|log| cx.is_local(*log)));
-    let can_be_stored =
-        is_local && !options.block_when_full && *rejection == RequestError::ResourceExhausted;
+    let policy = || cx.shared.engine.retention(*stream?.logs.first()?);
+    let replaces_value = || policy().is_some_and(|policy| policy.max_per_subject == Some(1));
 
-    is_marker && can_be_stored && cx.shared.resources.admit_deletion(record.size() + OVERHEAD_BYTES)
+    record.size() <= MARKER_BYTES_MAX
+        && (is_rollup || (is_empty && (record.retain || replaces_value())))
 }
 
 impl TenantHandle {
@@ -103,7 +95,7 @@ impl TenantHandle {
         if routed.dead_letter.is_none()
             && let Some(rejection) = self.capacity_error(cx, &routed, &options)
         {
-            if is_admitted_deletion(cx, &routed, &options, &rejection) {
+            if self.is_admitted_deletion(cx, &routed, &options, &rejection) {
                 return self.persist_alone(cx, routed, options, DiskSpace::Reserve);
             }
             return self.handle_no_capacity(cx, routed, options, rejection);
@@ -112,6 +104,30 @@ impl TenantHandle {
             Some((conn, log)) => self.add_to_batch(cx, conn, log, routed, &options),
             None => self.persist_alone(cx, routed, options, DiskSpace::Free),
         }
+    }
+
+    /// Returns `true` if a message without capacity is stored all the same, because it is a deletion
+    /// marker. It then counts against the allowance.
+    #[cold]
+    fn is_admitted_deletion(
+        &self,
+        cx: &RequestContext<'_>,
+        routed: &RoutedPublish,
+        options: &PublishOptions,
+        rejection: &RequestError,
+    ) -> bool {
+        /// The stored size of a record besides its content.
+        const OVERHEAD_BYTES: usize = 64;
+
+        // The relay to another shard has no reserve.
+        let stream = shared_route(&routed.route, &routed.chained_routes).stream.as_deref();
+        let is_local = stream.is_none_or(|stream| stream.logs.iter().all(|log| cx.is_local(*log)));
+
+        *rejection == RequestError::ResourceExhausted
+            && is_local
+            && is_deletion_marker(cx, routed, options)
+            && !self.has_blocked_predecessor(cx, routed, options)
+            && cx.shared.resources.admit_deletion(routed.message.record.size() + OVERHEAD_BYTES)
     }
 
     /// Gives a message a write of its own, which is empty if only transient queues keep it. It also
