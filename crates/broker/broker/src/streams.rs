@@ -72,6 +72,8 @@ pub(crate) enum StreamEvent {
     Promoted(Bytes),
     /// A tail reader may have new records.
     PollTailReader(TailKey),
+    /// A commit to this log has more tail readers to wake.
+    WakeTailReaders(LogId),
     /// The delayed fetch with this id may have enough records.
     PollFetch(u64),
     /// The write that reserves the producer ids below `upto` has completed.

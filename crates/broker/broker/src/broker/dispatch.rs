@@ -771,6 +771,10 @@ impl TenantHandle {
             }
 
             StreamEvent::PollTailReader(key) => self.read_handler().poll_tail_readers(cx, [key]),
+            StreamEvent::WakeTailReaders(log) => {
+                let page = cx.shared.partitions.next_tail_page(log);
+                self.read_handler().wake_tail_readers(cx, log, page);
+            }
             StreamEvent::PollFetch(id) => self.read_handler().try_complete_fetch(cx, id),
             StreamEvent::ProducerIdsReserved { upto, failed } => {
                 self.broker.lock().producers.on_reserved(cx, upto, failed)

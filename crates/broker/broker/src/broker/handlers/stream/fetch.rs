@@ -249,7 +249,7 @@ impl ReadHandler<'_> {
             self.send_step(cx, log);
         }
 
-        self.poll_tail_readers(cx, tail_readers);
+        self.wake_tail_readers(cx, log, tail_readers);
         for (index, id) in fetches.into_iter().enumerate() {
             if index < FETCHES_PER_COMMIT {
                 self.try_complete_fetch(cx, id);

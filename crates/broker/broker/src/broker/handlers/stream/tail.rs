@@ -12,7 +12,7 @@ use broker_api::{
 };
 use catalog::Catalog;
 use model::filter::Filter;
-use storage::ReadError;
+use storage::{LogId, ReadError};
 
 use crate::broker::borrow::{ReadHandler, StreamHandler};
 use crate::broker::handle::TenantHandle;
@@ -22,6 +22,7 @@ use crate::context::message::detach_stream;
 use crate::context::sink::ReplyTo;
 use crate::context::{Context, EventContext};
 use crate::event::EventKind;
+use crate::partitions::TailPage;
 use crate::request_context::RequestContext;
 use crate::streams::StreamEvent;
 use crate::streams::gate::{self, Access};
@@ -57,7 +58,7 @@ impl StreamHandler<'_> {
     /// Makes the readers of a whole stream repeat their requests if it has gained partitions.
     pub(crate) fn announce_partitions(&mut self, cx: &mut RequestContext<'_>, logs: &[u64]) {
         for log in logs {
-            self.tail_readers.reply_with_positions(cx, storage::LogId(*log), |reader| {
+            self.tail_readers.reply_with_positions(cx, LogId(*log), |reader| {
                 reader.known_partitions.is_some_and(|known| (known as usize) < logs.len())
             });
         }
@@ -166,6 +167,19 @@ impl ReadHandler<'_> {
         // Poll in a later iteration, when earlier output has been sent or has paused the
         // connection.
         cx.post(cx.worker, StreamEvent::PollTailReader(key));
+    }
+
+    /// Polls a page of the tail readers of a log, and leaves the next page for a later event.
+    pub(crate) fn wake_tail_readers(
+        &self,
+        cx: &mut RequestContext<'_>,
+        log: LogId,
+        page: TailPage,
+    ) {
+        self.poll_tail_readers(cx, page.readers);
+        if page.has_more {
+            cx.post(cx.worker, StreamEvent::WakeTailReaders(log));
+        }
     }
 
     /// Polls tail readers. Each reply has its own messages, so after [`EVENT_BYTES`] each reader gets
