@@ -20,6 +20,8 @@ const PUBLISHES_MAX: usize = 256;
 /// The size of the encoded records at which a batch is submitted, in bytes. The worker writes no
 /// output while it handles the commit of a batch.
 const BYTES_MAX: usize = 64 * 1024;
+/// The number of queue entries at which a batch is submitted. Its commit adds them all.
+const QUEUE_ENTRIES_MAX: usize = 8192;
 
 /// The publishes of one append. A publish with a write of its own is a batch of one.
 #[derive(Debug)]
@@ -78,6 +80,7 @@ pub(crate) struct PublishBatch {
     /// The unused part of the allocation that the encoded records share.
     block: BytesMut,
     bytes: usize,
+    queue_entries: usize,
     /// The subject of the newest record in dotted form.
     dotted: BytesMut,
     /// The length and the bytes of the previous batch, which size the allocations of this one.
@@ -93,7 +96,10 @@ impl PublishBatch {
 
     /// Returns `true` if the batch must be submitted now.
     pub(crate) fn is_due(&self) -> bool {
-        !self.is_open || self.publishes.len() >= PUBLISHES_MAX || self.bytes >= BYTES_MAX
+        !self.is_open
+            || self.publishes.len() >= PUBLISHES_MAX
+            || self.bytes >= BYTES_MAX
+            || self.queue_entries >= QUEUE_ENTRIES_MAX
     }
 
     /// Adds a publish. The batch must be empty or be for the same log.
@@ -123,6 +129,9 @@ impl PublishBatch {
             storage::record::encode_in(&mut self.block, block_bytes, &self.dotted, address, record);
 
         self.bytes += tail.len();
+        if let Some(queues) = &publish.queues {
+            self.queue_entries += queues.durable.len() + queues.transient.len();
+        }
         self.records.push(StoredRecord { subject, timestamp_ms: record.timestamp_ms, tail });
         self.publishes.push(publish);
     }
