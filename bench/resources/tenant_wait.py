@@ -51,6 +51,8 @@ class Kind:
 
     # Each object needs a connection.
     needs_sockets = False
+    # A limit on the objects that the server applies only during the load.
+    count_max = None
 
     def __init__(self, flood):
         self.flood, self.rounds = flood, itertools.count()
@@ -155,6 +157,8 @@ class Bindings(Queues):
 class Transactions(Kind):
     """The messages of one AMQP transaction are committed together."""
 
+    count_max = 50_000
+
     def __init__(self, flood):
         super().__init__(flood)
         self.publisher = flood.amqp().send(wire.amqp_queue("q") + wire.AMQP_SELECT).sync()
@@ -165,6 +169,15 @@ class Transactions(Kind):
     def load(self):
         self.publisher.send(wire.AMQP_COMMIT).sync()
         time.sleep(0.5)
+
+
+class RefusedTransactions(Transactions):
+    """The commit of an AMQP transaction fails, because it has too many messages."""
+
+    count_max = None
+
+    def create(self, numbers):
+        self.publisher.send(wire.amqp_publish("", "q") * len(numbers))
 
 
 class Sessions(Kind):
@@ -343,6 +356,7 @@ KINDS = {
     "timers": Timers,
     "bindings": Bindings,
     "transactions": Transactions,
+    "refused-transactions": RefusedTransactions,
     "sessions": Sessions,
     "retained": Retained,
     "delayed": Delayed,
@@ -393,6 +407,8 @@ def create_objects(kind, server, options):
     count_max, reason = options.objects, "--objects"
     if kind.needs_sockets and options.sockets < count_max:
         count_max, reason = options.sockets, "file descriptors"
+    if kind.count_max and kind.count_max < count_max:
+        count_max, reason = kind.count_max, "the limit of the load"
     for start in range(0, count_max, BATCH):
         if limit := reached_limit(server):
             return start, limit

@@ -240,3 +240,14 @@ def test_copies_for_stream_queues_are_limited_by_the_memory_budget(configured):
         channel.basic_publish("amq.fanout", "", bytes(1 << 20))
     with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="406.*bytes per write"):
         channel.tx_commit()
+
+
+def test_transaction_above_the_limit_of_a_named_tenant_is_refused(server, admin):
+    channel = open_channel(server)
+    channel.queue_declare("orders", durable=True)
+    channel.tx_select()
+    for _ in range(50_001):
+        channel.basic_publish("", "orders", b"")
+    with pytest.raises(pika.exceptions.AMQPError, match="messages per transaction"):
+        channel.tx_commit()
+    assert open_channel(server).queue_declare("orders", durable=True).method.message_count == 0

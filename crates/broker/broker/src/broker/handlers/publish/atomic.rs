@@ -43,6 +43,10 @@ use crate::queues::room::{QueueGrowth, Reservation};
 use crate::queues::{Queues, push_settles};
 use crate::request_context::RequestContext;
 use crate::routing::router::{count_receivers, shared_route};
+use crate::user_usage::has_default_users;
+
+/// Maximum number of messages in a transaction of a named tenant. Other tenants wait while it is routed.
+const TENANT_MESSAGES_MAX: usize = 50_000;
 
 /// Maximum size of the stored records of one write in bytes, including the copies for stream queues.
 /// A write of one record can exceed it, and a transaction by the size of its own messages.
@@ -204,8 +208,13 @@ fn point_value_at_encoded_copy(message: &mut Arc<Message>, append: Option<&Op>) 
     Some(model::budget::heap_bytes(value.len()))
 }
 
-fn check_request(publishes: &[Publish]) -> Result<(), RequestError> {
-    if publishes.len() > ATOMIC_MESSAGES_MAX {
+fn check_request(cx: &RequestContext<'_>, publishes: &[Publish]) -> Result<(), RequestError> {
+    let messages_max = if has_default_users(&cx.shared.tenant) {
+        ATOMIC_MESSAGES_MAX
+    } else {
+        TENANT_MESSAGES_MAX
+    };
+    if publishes.len() > messages_max {
         return Err(RequestError::Limit(Limit::MessagesPerTransaction));
     }
     let bytes: usize = publishes.iter().map(|publish| publish.record.size()).sum();
@@ -248,7 +257,7 @@ impl TenantHandle {
         reply_to: ReplyTo,
         AtomicPublish { publishes, queues: found_queues, settlements }: AtomicPublish,
     ) -> Result<(), RequestError> {
-        check_request(&publishes)?;
+        check_request(cx, &publishes)?;
         let conn = reply_to.conn;
         let mut plan = AtomicPlan::of_transaction(cx, &publishes);
         // Check the memory only for several messages. One takes no more than an ordinary publish.
