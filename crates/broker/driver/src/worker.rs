@@ -36,7 +36,7 @@ use crate::telemetry::otel::WorkerTracer;
 use crate::transport::read_buffer::ReadBuffer;
 use crate::transport::tls::TlsBuffers;
 use crate::worker::acceptor::Acceptor;
-use crate::worker::scheduler::{Scheduler, Turn};
+use crate::worker::scheduler::{Scheduler, TurnTimer};
 use crate::worker_queue::{WorkerMessage, WorkerQueues};
 
 /// Maximum number of log lines per second and worker about closed connections and rejected
@@ -66,7 +66,7 @@ pub(crate) struct Worker<R: BrokerApi> {
     announcement: lame_duck::Announcement,
     revocation: revocation::RevocationScan,
     scheduler: Scheduler<R::Completion>,
-    turn: Turn,
+    turn: TurnTimer,
     /// The time slice of the connection that is being processed.
     slice: TimeSlice,
     /// The length of the time slices in this turn, and its upper bound.
@@ -123,7 +123,7 @@ impl<R: BrokerApi> Worker<R> {
             announcement: lame_duck::Announcement::default(),
             revocation: revocation::RevocationScan::new(),
             scheduler: Scheduler::new(),
-            turn: Turn::default(),
+            turn: TurnTimer::default(),
             slice: TimeSlice::default(),
             slice_length: SLICE_MAX,
             slice_max: SLICE_MAX,

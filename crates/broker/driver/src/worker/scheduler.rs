@@ -238,9 +238,9 @@ impl<C> Scheduler<C> {
     }
 }
 
-/// The turn that is running. Like a time slice, it reads the clock once per [`CHECK_UNITS`].
+/// The time of the turn that is running. Like a time slice, it reads the clock once per [`CHECK_UNITS`].
 #[derive(Debug, Default)]
-pub(super) struct Turn {
+pub(super) struct TurnTimer {
     /// `None` between two turns.
     ends_at: Option<Instant>,
     units: usize,
@@ -249,7 +249,7 @@ pub(super) struct Turn {
     pub(super) undrained: Vec<u32>,
 }
 
-impl Turn {
+impl TurnTimer {
     pub(super) fn new(ends_at: Instant) -> Self {
         Self { ends_at: Some(ends_at), ..Self::default() }
     }

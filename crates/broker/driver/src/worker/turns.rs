@@ -18,7 +18,7 @@ use crate::broker_access::BrokerApi;
 use crate::limits::time_slice::{CHECK_UNITS, TimeSlice};
 use crate::worker::Worker;
 use crate::worker::event_loop::BATCH_DELAY_MAX;
-use crate::worker::scheduler::{Stage, TURN, Turn};
+use crate::worker::scheduler::{Stage, TURN, TurnTimer};
 use crate::worker_queue::{CONGESTED_BYTES, WorkerMessage};
 
 /// Maximum number of inbox-draining rounds per pass. Draining an inbox can fill others.
@@ -243,7 +243,7 @@ impl<R: BrokerApi> Worker<R> {
     /// Continues the pass of a tenant until it is complete or the time is up.
     pub(super) fn run_turn(&mut self, tenant: TenantId, ends_at: Instant) {
         debug_assert!(self.table.with_inbox.is_empty(), "all inboxes are with their tenants");
-        self.turn = Turn::new(ends_at);
+        self.turn = TurnTimer::new(ends_at);
         let work = self.scheduler.work(tenant);
         self.slice_length = TimeSlice::length(work.connections.len(), self.slice_max);
         std::mem::swap(&mut self.table.with_inbox, &mut work.inboxes);
