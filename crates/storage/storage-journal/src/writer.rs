@@ -402,8 +402,12 @@ impl WalWriter {
         }
 
         let has_data = priority == AllocPriority::Data;
+        let mut priority = priority;
         if !has_data && !in_flight.may_use_kept_space && in_flight.group.frames() > 0 {
-            self.keep_space_for_deletions(in_flight.group.length())
+            let length = in_flight.group.length();
+            priority = self
+                .keep_space_for_deletions(length)
+                .and_then(|()| self.keep_space_for_flush(length))
                 .map_err(|error| self.on_control_write_error(&error))?;
         }
         match self.write(&mut in_flight.group, priority) {

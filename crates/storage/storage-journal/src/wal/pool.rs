@@ -58,8 +58,8 @@ pub enum AllocPriority {
     Data,
     /// A group of control writes, which may use the reserved space.
     Control,
-    /// An entry that a replica must store although its disk is full. A new segment is a reserved
-    /// one, if there is any.
+    /// A write on a full disk that must leave the free space to maintenance, such as an entry of a
+    /// replica. A new segment is a reserved one, if there is any.
     Reserved,
 }
 
@@ -342,6 +342,11 @@ impl SegmentPool {
     /// Returns `true` if the pool keeps reserved files, and one of them is missing.
     pub(crate) fn lacks_reserved_file(&self) -> bool {
         self.has_reserve() && self.len() < RESERVE
+    }
+
+    /// Returns `true` unless the disk lacks the space for a new segment and for the copy of another.
+    pub(crate) fn has_space_for_segment_and_flush(&self) -> bool {
+        self.vfs.space().is_none_or(|space| space.available >= 2 * self.segment_bytes())
     }
 
     /// Records that a deletion was requested on a full disk.

@@ -80,4 +80,25 @@ impl WalWriter {
         }
         Err(WriteError::NotWritten(io::ErrorKind::StorageFull.into()))
     }
+
+    /// Returns the priority with which an ordinary control group of this length leaves the space for
+    /// the next flush. Without that space, no segment would ever be freed again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`WriteError::NotWritten`] if the group must wait for that flush.
+    pub(super) fn keep_space_for_flush(&self, length: usize) -> Result<AllocPriority, WriteError> {
+        let pool = &self.wal.pool;
+        let competes_with_flush = self.wal.wants_roll(length)
+            && pool.reserve.is_released()
+            && self.read_state.waiting_segments() > 0
+            && !pool.has_space_for_segment_and_flush();
+        if !competes_with_flush {
+            Ok(AllocPriority::Control)
+        } else if pool.len() > 0 {
+            Ok(AllocPriority::Reserved)
+        } else {
+            Err(WriteError::NotWritten(io::ErrorKind::StorageFull.into()))
+        }
+    }
 }
