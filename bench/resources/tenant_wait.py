@@ -157,7 +157,7 @@ class Bindings(Queues):
 class Transactions(Kind):
     """The messages of one AMQP transaction are committed together."""
 
-    count_max = 50_000
+    count_max = 10_000
 
     def __init__(self, flood):
         super().__init__(flood)

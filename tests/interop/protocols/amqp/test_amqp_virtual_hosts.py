@@ -246,7 +246,7 @@ def test_transaction_above_the_limit_of_a_named_tenant_is_refused(server, admin)
     channel = open_channel(server)
     channel.queue_declare("orders", durable=True)
     channel.tx_select()
-    for _ in range(50_001):
+    for _ in range(10_001):
         channel.basic_publish("", "orders", b"")
     with pytest.raises(pika.exceptions.AMQPError, match="messages per transaction"):
         channel.tx_commit()

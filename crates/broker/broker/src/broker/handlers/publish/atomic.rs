@@ -46,7 +46,7 @@ use crate::routing::router::{count_receivers, shared_route};
 use crate::user_usage::has_default_users;
 
 /// Maximum number of messages in a transaction of a named tenant. Other tenants wait while it is routed.
-const TENANT_MESSAGES_MAX: usize = 50_000;
+const TENANT_MESSAGES_MAX: usize = 10_000;
 
 /// Maximum size of the stored records of one write in bytes, including the copies for stream queues.
 /// A write of one record can exceed it, and a transaction by the size of its own messages.
