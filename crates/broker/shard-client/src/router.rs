@@ -25,6 +25,7 @@ mod shard_channels;
 mod subscriptions;
 #[cfg(test)]
 mod tests;
+mod used_shards;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -395,11 +396,12 @@ impl ShardRouter {
     /// Connects a client to the shard on which it logs in. Returns `false` if no shard takes it.
     fn register(&mut self, now: Now, conn: ConnId, client: Client, kind: ConnectionKind) -> bool {
         let Some(shard) = self.login_shard(client.routing.works_without_home) else { return false };
-        let connection = Connection::new(&client, shard, kind);
-        let is_resumable = kind == ConnectionKind::Resumable && shard == ShardId::META;
-        if !self.paths.connect(now, shard, conn, client, is_resumable) {
+        let mut connection = Connection::new(&client, shard, kind);
+        let repeated_by = connection.repeater_on(shard);
+        if !self.paths.connect(now, shard, conn, client, repeated_by) {
             return false;
         }
+        connection.shards.entry(shard).attach(repeated_by);
         self.connections.insert(conn, connection);
         true
     }
@@ -432,8 +434,8 @@ impl ShardRouter {
         connection.is_paused = paused;
 
         let cx = &mut Context { now, worker };
-        for attachment in &connection.attachments {
-            self.paths.call(cx, attachment.shard, |gateway, worker| {
+        for shard in connection.shards.attached() {
+            self.paths.call(cx, shard, |gateway, worker| {
                 gateway.set_paused(now, conn, paused, worker);
             });
         }
@@ -556,7 +558,7 @@ impl ShardRouter {
 
     /// Returns the tenant of a connection of this worker, or of one that a local kernel serves.
     pub fn tenant(&self, conn: ConnId) -> TenantId {
-        match self.connections.get(conn).and_then(|connection| connection.login.as_ref()) {
+        match self.connections.get(conn).and_then(Connection::login) {
             Some(login) => login.tenant,
             None => self.gateways().map(|gateway| gateway.tenant(conn)).max().unwrap_or_default(),
         }

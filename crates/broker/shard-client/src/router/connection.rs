@@ -1,6 +1,6 @@
 //! The state of a connection in the router.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
@@ -11,6 +11,7 @@ use model::record::Address;
 
 use super::direct::LiveMessageRun;
 use super::session::SessionPublisher;
+use super::used_shards::{RepeatedBy, UsedShards};
 use crate::client::Client;
 use crate::split::Merge;
 
@@ -125,31 +126,6 @@ pub(super) struct SplitRequest {
     pub(super) bytes: usize,
 }
 
-/// The registration of a connection on one shard.
-#[derive(Debug)]
-pub(super) struct Attachment {
-    pub(super) shard: ShardId,
-    /// The gateway keeps the requests during a failover, and restores the connection afterwards.
-    pub(super) is_resumable: bool,
-    pub(super) is_suspended: bool,
-    /// The kernel has got the [`Connection::introduction`].
-    pub(super) is_publisher_introduced: bool,
-    /// The version of the placements at the last barrier for [`HoldReason::Move`].
-    pub(super) barrier_version: u64,
-}
-
-impl Attachment {
-    pub(super) fn new(shard: ShardId, is_resumable: bool) -> Self {
-        Self {
-            shard,
-            is_resumable,
-            is_suspended: false,
-            is_publisher_introduced: false,
-            barrier_version: 0,
-        }
-    }
-}
-
 /// The reason why new requests of a connection wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HoldReason {
@@ -174,8 +150,34 @@ pub(super) enum ConnectionKind {
     Resumable,
     /// The connection stands for a local client, which its home serves directly.
     Proxy,
-    /// The session has been told to close.
-    Closing,
+}
+
+/// The progress of a connection toward its removal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Open,
+    /// The client has gone, and its last requests wait for its earlier messages.
+    Closed,
+    /// The connection cannot continue, and its session has been told to close.
+    Failed,
+}
+
+/// The router's knowledge of the client.
+#[derive(Debug)]
+pub(super) enum Identity {
+    /// The client as it has connected.
+    Unknown(Box<Client>),
+    Known(Login),
+}
+
+/// The subscriptions that can get the output of shared consumers.
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    pub(super) recorded: BTreeMap<u32, Box<Subscribe>>,
+    /// The numbers of those that the home has yet to confirm.
+    pub(super) unconfirmed: VecDeque<u32>,
+    /// One of them must not get the connection's own messages.
+    pub(super) has_no_local: bool,
 }
 
 /// A connection that can use several shards.
@@ -185,12 +187,11 @@ pub(super) struct Connection {
     protocol: u8,
     pub(super) routing: ShardRouting,
     pub(super) kind: ConnectionKind,
+    pub(super) status: Status,
     /// The shard on which the connection logs in.
     pub(super) entry: ShardId,
-    pub(super) login: Option<Login>,
-    /// The client as it has connected, until its login is known.
-    pub(super) unidentified: Option<Box<Client>>,
-    pub(super) attachments: Vec<Attachment>,
+    pub(super) identity: Identity,
+    pub(super) shards: UsedShards,
     /// The requests in flight, by ascending id.
     pub(super) pending: VecDeque<PendingRequest>,
     pub(super) gathers: BTreeMap<u64, Box<SplitRequest>>,
@@ -205,20 +206,7 @@ pub(super) struct Connection {
     pub(super) unplaced_since: Option<u64>,
     /// The home has been unavailable since a time at which it had no write of the connection.
     pub(super) is_home_drained: bool,
-    /// The shards for which requests have waited since `waiting_bytes` was last zero.
-    pub(super) waits_for: BTreeSet<ShardId>,
-    /// The shards that have got requests without a reply since the session's last barrier.
-    pub(super) unflushed: Vec<ShardId>,
-    /// The subscriptions that can get the output of shared consumers.
-    pub(super) subscriptions: BTreeMap<u32, Box<Subscribe>>,
-    /// The numbers of the subscriptions that the home has yet to confirm.
-    pub(super) subscribing: VecDeque<u32>,
-    /// A subscription must not get the connection's own messages.
-    pub(super) has_no_local: bool,
-    /// The connection attaches to its home as soon as that is available.
-    pub(super) awaits_home: bool,
-    /// The shards other than the home that have these subscriptions while they are attached.
-    pub(super) mirrors: Vec<ShardId>,
+    pub(super) subscriptions: Subscriptions,
     /// The memory of the requests that have not been sent.
     pub(super) waiting_bytes: usize,
     pub(super) live_run: LiveMessageRun,
@@ -229,19 +217,17 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection that is registered on `entry`, the shard on which it logs in.
+    /// Creates a connection that logs in on the shard `entry`.
     pub(super) fn new(client: &Client, entry: ShardId, kind: ConnectionKind) -> Self {
-        let is_resumable = kind == ConnectionKind::Resumable && entry == ShardId::META;
-
         Self {
             address: client.address,
             protocol: client.protocol,
             routing: client.routing,
             kind,
+            status: Status::Open,
             entry,
-            login: None,
-            unidentified: Some(Box::new(client.clone())),
-            attachments: vec![Attachment::new(entry, is_resumable)],
+            identity: Identity::Unknown(Box::new(client.clone())),
+            shards: UsedShards::default(),
             pending: VecDeque::new(),
             gathers: BTreeMap::new(),
             hold: None,
@@ -251,13 +237,7 @@ impl Connection {
             returned: VecDeque::new(),
             unplaced_since: None,
             is_home_drained: true,
-            waits_for: BTreeSet::new(),
-            unflushed: Vec::new(),
-            subscriptions: BTreeMap::new(),
-            subscribing: VecDeque::new(),
-            has_no_local: false,
-            awaits_home: false,
-            mirrors: Vec::new(),
+            subscriptions: Subscriptions::default(),
             waiting_bytes: 0,
             live_run: LiveMessageRun::default(),
             session: None,
@@ -277,9 +257,7 @@ impl Connection {
         };
         let client = Client { routing, protocol: Client::INTERNAL, ..Client::new(address, 0) };
         Self {
-            login: Some(login),
-            unidentified: None,
-            attachments: Vec::new(),
+            identity: Identity::Known(login),
             ..Self::new(&client, ShardId::META, ConnectionKind::Proxy)
         }
     }
@@ -295,32 +273,40 @@ impl Connection {
     }
 
     #[inline]
+    pub(super) fn login(&self) -> Option<&Login> {
+        match &self.identity {
+            Identity::Known(login) => Some(login),
+            Identity::Unknown(_) => None,
+        }
+    }
+
+    #[inline]
     pub(super) fn home(&self) -> ShardId {
-        self.login.as_ref().map_or(self.entry, |login| login.home)
+        self.login().map_or(self.entry, |login| login.home)
     }
 
     #[inline]
     pub(super) fn tenant(&self) -> u32 {
-        self.login.as_ref().map_or(0, |login| login.tenant)
+        self.login().map_or(0, |login| login.tenant)
     }
 
-    #[inline]
-    pub(super) fn attachment(&mut self, shard: ShardId) -> Option<&mut Attachment> {
-        self.attachments.iter_mut().find(|attachment| attachment.shard == shard)
-    }
-
-    #[inline]
-    pub(super) fn is_attached(&self, shard: ShardId) -> bool {
-        self.attachments.iter().any(|attachment| attachment.shard == shard)
+    /// Returns the component that repeats the requests of a new attachment. Only the login on shard
+    /// 0 and the session at the home are state that a gateway must restore.
+    pub(super) fn repeater_on(&self, shard: ShardId) -> RepeatedBy {
+        let has_state = match self.identity {
+            Identity::Unknown(_) => shard == ShardId::META,
+            Identity::Known(_) => shard == self.home(),
+        };
+        if has_state && self.kind == ConnectionKind::Resumable {
+            RepeatedBy::Gateway
+        } else {
+            RepeatedBy::Router
+        }
     }
 
     /// Returns `true` if the gateway of a shard takes requests while the shard is unavailable.
     pub(super) fn is_resumable_on(&self, shard: ShardId) -> bool {
-        shard == self.home()
-            && self
-                .attachments
-                .iter()
-                .any(|attachment| attachment.shard == shard && attachment.is_resumable)
+        shard == self.home() && self.shards.is_restored_on(shard)
     }
 
     /// Returns `true` if a request publishes to a subscription that the home has yet to confirm.
@@ -329,15 +315,15 @@ impl Connection {
         let Request::Publish(Publish { to: Address::Subject(_, subject), .. }) = request else {
             return false;
         };
-        let mut unconfirmed =
-            self.subscribing.iter().filter_map(|number| self.subscriptions.get(number));
+        let Subscriptions { recorded, unconfirmed, .. } = &self.subscriptions;
+        let mut unconfirmed = unconfirmed.iter().filter_map(|number| recorded.get(number));
         unconfirmed.any(|subscribe| subscribe.filter.matches(subject))
     }
 
     /// Records that the home has dealt with all earlier requests.
     pub(super) fn pass_barrier(&mut self) {
         self.unplaced_since = None;
-        self.subscribing = VecDeque::new();
+        self.subscriptions.unconfirmed = VecDeque::new();
     }
 
     /// Returns `true` if new requests must wait.
@@ -369,12 +355,12 @@ impl Connection {
         taken
     }
 
-    /// Returns `true` if a shard must have the connection's subscriptions: its home, or one of the
-    /// `mirrors`, whose consumers deliver to them.
+    /// Returns `true` if a shard must have the connection's subscriptions: its home, or a mirror,
+    /// whose consumers deliver to them.
     pub(super) fn subscribes_on(&self, shard: ShardId) -> bool {
         // The local client of a proxy subscribes at the home itself.
         let subscribes_at_home = self.kind != ConnectionKind::Proxy;
-        (subscribes_at_home && shard == self.home()) || self.mirrors.contains(&shard)
+        (subscribes_at_home && shard == self.home()) || self.shards.is_mirror(shard)
     }
 
     /// Returns `true` if a shard can send the connection output that answers no request.
@@ -390,7 +376,7 @@ impl Connection {
         }
         if self.kind == ConnectionKind::Proxy {
             // A local client can have pull requests waiting on a mirror. They end without a reply.
-            return self.mirrors.contains(&shard);
+            return self.shards.is_mirror(shard);
         }
         // Only the sessions of these protocols must handle the notice.
         self.routing.works_without_home || self.routing.receives_consumer_output

@@ -196,7 +196,7 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let home = connection.home();
-        let mut shards = std::mem::take(&mut connection.unflushed);
+        let mut shards = connection.shards.take_unflushed();
         // The first attempt always includes the home. A repetition does only if it has got new
         // requests.
         let needs_home = attempts == 0 || shards.contains(&home);
@@ -418,7 +418,7 @@ impl ShardRouter {
         if connection.retries > 0 || connection.move_barriers > 0 {
             // As a new request, the barrier is held until the moved ones have been sent again.
             self.submit(cx, conn, OutgoingRequest::new(Some(id), ShardRequest::Barrier.into()));
-        } else if !connection.unflushed.is_empty() && attempts < ATTEMPTS_MAX {
+        } else if connection.shards.has_unflushed() && attempts < ATTEMPTS_MAX {
             self.barrier(cx, conn, id, attempts + 1);
         } else if id == CLOSING_BARRIER_ID {
             // Only the barrier of a closed connection has this id. Let the next poll remove it.

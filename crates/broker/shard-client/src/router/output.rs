@@ -1,11 +1,8 @@
 //! Handles the output of the gateways: replies, notices, and the loss of a shard.
 //!
-//! A connection logs in on its entry shard, and has its session on its home. It is attached to each
-//! shard that it uses, which adopts its login. A mirror is a further shard with a copy of its
-//! subscriptions. A proxy is a connection that stands for a client inside a shard's kernel.
-//!
-//! A barrier is a request whose reply shows that a shard has started all earlier ones. The home is
-//! drained while it is down and has no write of the connection that it could still redirect.
+//! A connection logs in on its entry shard. It is attached to each shard that it uses, which adopts
+//! its login. A mirror is a further shard with a copy of its subscriptions. A proxy is a connection
+//! that stands for a local client. The glossary in `ARCHITECTURE.md` has the other terms.
 
 use std::time::Duration;
 
@@ -16,7 +13,8 @@ use broker_api::{
 
 use super::ShardRouter;
 use super::connection::{
-    Connection, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned, Waiter,
+    Connection, ConnectionKind, HoldReason, Identity, OutgoingRequest, PendingRequest, Returned,
+    Status, Waiter,
 };
 use super::path::{Context, Event, QueuedEvent};
 use super::send::HOPS_MAX;
@@ -71,13 +69,13 @@ impl ShardRouter {
         match event {
             Event::Output(Output::Reply(id, reply)) => self.on_reply(cx, shard, conn, id, reply),
             Event::Output(Output::Notice(notice)) => {
-                if connection.is_attached(shard) {
+                if connection.shards.is_attached(shard) {
                     self.on_notice(cx, shard, conn, notice);
                 }
             }
             Event::Output(delivery @ Output::Delivery(_)) => self.paths.emit(cx, conn, delivery),
             Event::Suspended(is_suspended) => {
-                if let Some(attachment) = connection.attachment(shard) {
+                if let Some(attachment) = connection.shards.attachment_mut(shard) {
                     attachment.is_suspended = is_suspended;
                 }
                 self.update_suspension(cx, conn);
@@ -90,7 +88,7 @@ impl ShardRouter {
             }
             // Before the login, a refusal concerns the client itself. After it, treat the refusal
             // as the loss of this one shard.
-            Event::Refused if connection.login.is_none() => cx.worker.on_refused(conn),
+            Event::Refused if connection.login().is_none() => cx.worker.on_refused(conn),
             Event::Refused => self.on_lost(cx, shard, conn, DetachReason::Refused),
         }
     }
@@ -202,9 +200,9 @@ impl ShardRouter {
     ) {
         if let Some(connection) = self.connections.get_mut(conn)
             && let Some(position) =
-                connection.subscribing.iter().position(|pending| *pending == number)
+                connection.subscriptions.unconfirmed.iter().position(|pending| *pending == number)
         {
-            connection.subscribing.remove(position);
+            connection.subscriptions.unconfirmed.remove(position);
         }
 
         if matches!(reply, Reply::Error(_)) {
@@ -323,34 +321,29 @@ impl ShardRouter {
         // The worker keeps the label, and `adopt` takes it from there.
         let label = std::mem::take(&mut login.label);
         cx.worker.on_login(conn, label);
-        if let Some(old) = &connection.login {
+        if let Some(old) = connection.login() {
             keep_client_names(&mut login, old);
         }
 
-        if connection.login.as_ref() == Some(&login) {
+        if connection.login() == Some(&login) {
             return;
         }
-        let has_new_tenant =
-            connection.login.as_ref().is_some_and(|old| old.tenant != login.tenant);
+        let has_new_tenant = connection.login().is_some_and(|old| old.tenant != login.tenant);
 
-        connection.login = Some(login);
-        connection.unidentified = None;
+        connection.identity = Identity::Known(login);
         if connection.hold == Some(HoldReason::Login) {
             connection.hold = None;
         }
         // Each shard must learn the new identity of the publisher before the next publish.
-        connection
-            .attachments
-            .iter_mut()
-            .for_each(|attachment| attachment.is_publisher_introduced = false);
+        connection.shards.forget_introductions();
 
         let entry = connection.entry;
-        let attached = connection.attachments.iter().map(|attachment| attachment.shard);
+        let attached = connection.shards.attached();
         let other_shards: Vec<_> = attached.filter(|shard| *shard != entry).collect();
         if has_new_tenant {
             // Drop the subscriptions and the other attachments, which belong to the former tenant.
-            connection.mirrors.clear();
-            let numbers: Vec<_> = connection.subscriptions.keys().copied().collect();
+            connection.shards.clear_mirrors();
+            let numbers: Vec<_> = connection.subscriptions.recorded.keys().copied().collect();
             for number in numbers {
                 self.forget_subscription(cx, conn, number);
             }
@@ -372,7 +365,7 @@ impl ShardRouter {
     /// not wait.
     fn on_interrupted(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        if let Some(attachment) = connection.attachment(shard) {
+        if let Some(attachment) = connection.shards.attachment_mut(shard) {
             // The next leader must also learn the identity of the publisher.
             attachment.is_publisher_introduced = false;
         }
@@ -383,7 +376,7 @@ impl ShardRouter {
         cx.worker.notice(conn, Notice::Interrupted);
         // Find out whether writes wait for the next leader. If so, keep the barriers waiting too,
         // because that leader can still redirect those writes to other shards.
-        let has_writes = connection.waits_for.contains(&shard)
+        let has_writes = connection.shards.has_queued(shard)
             || self.paths.get(shard).is_some_and(|path| path.gateway.holds_write(conn));
         connection.is_home_drained = !has_writes;
 
@@ -427,7 +420,7 @@ impl ShardRouter {
         reason: DetachReason,
     ) {
         let Some(connection) = self.connections.get_known(conn) else { return };
-        if !connection.is_attached(shard) {
+        if !connection.shards.is_attached(shard) {
             return;
         }
         if self.can_continue_without(connection, shard) {
@@ -438,14 +431,13 @@ impl ShardRouter {
     }
 
     fn can_continue_without(&self, connection: &Connection, shard: ShardId) -> bool {
-        let is_logged_in = connection.login.as_ref().is_some_and(|login| !login.must_authenticate);
+        let is_logged_in = connection.login().is_some_and(|login| !login.must_authenticate);
         match connection.kind {
+            _ if connection.status == Status::Failed => false,
             ConnectionKind::Proxy => true,
-            ConnectionKind::Closing => false,
             ConnectionKind::Plain | ConnectionKind::Resumable if shard == connection.home() => {
-                let has_other_shard = connection.attachments.iter().any(|attachment| {
-                    attachment.shard != shard && self.paths.is_available(attachment.shard)
-                });
+                let mut others = connection.shards.attached().filter(|other| *other != shard);
+                let has_other_shard = others.any(|other| self.paths.is_available(other));
                 connection.routing.works_without_home && is_logged_in && has_other_shard
             }
             ConnectionKind::Plain | ConnectionKind::Resumable if shard == connection.entry => {
@@ -470,14 +462,14 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         // Count the closed connection once. A data shard's gateway counts its resumable ones
         // itself.
-        let is_counted_by_gateway = shard != ShardId::META
-            && connection.attachment(shard).is_some_and(|attachment| attachment.is_resumable);
-        let was_open = connection.kind != ConnectionKind::Closing;
+        let is_counted_by_gateway =
+            shard != ShardId::META && connection.shards.is_restored_on(shard);
+        let was_open = connection.status != Status::Failed;
         if reason == DetachReason::Failed && was_open && !is_counted_by_gateway {
             self.closed += 1;
         }
 
-        connection.attachments.retain(|attachment| attachment.shard != shard);
+        connection.shards.entry(shard).detach();
         self.paths.disconnect(cx, shard, conn);
         self.close(cx, conn);
     }
@@ -516,22 +508,32 @@ impl ShardRouter {
     /// Makes a connection attach when a shard is available, but not at once.
     pub(super) fn attach_later(&mut self, cx: &Context<'_>, shard: ShardId, conn: ConnId) {
         let at = cx.now.instant + RECONNECT_DELAY;
-        if let Some(path) = self.paths.get_mut(shard) {
-            path.detached.push_back(conn);
+        let is_scheduled = self.schedule_attachment(shard, conn);
+        if is_scheduled && let Some(path) = self.paths.get_mut(shard) {
             path.retry_at.get_or_insert(at);
             self.poll_again_at(at);
         }
     }
 
+    /// Makes a connection attach when a shard is available. Returns `false` if the shard is unknown,
+    /// or if the attachment exists or is scheduled already.
+    pub(super) fn schedule_attachment(&mut self, shard: ShardId, conn: ConnId) -> bool {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return false };
+        let Some(path) = self.paths.get_mut(shard) else { return false };
+        let is_new = connection.shards.entry(shard).schedule();
+        if is_new {
+            path.detached.push_back(conn);
+        }
+        is_new
+    }
+
     /// Removes a connection from a shard, and repeats or fails its requests in flight there.
     fn detach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId, reason: DetachReason) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        connection.attachments.retain(|attachment| attachment.shard != shard);
-        // The next barrier can skip this shard, unless a waiting request may still be sent to it.
-        let has_waiting_requests = connection.waiting_bytes > 0;
-        if !has_waiting_requests {
-            connection.unflushed.retain(|other| *other != shard);
-        }
+        let used = connection.shards.entry(shard);
+        used.detach();
+        // The next barrier can skip this shard, unless a queued request may still be sent to it.
+        used.is_unflushed &= used.queued > 0;
         let lost = connection.take_pending_if(|pending| pending.shard == shard);
         self.paths.disconnect(cx, shard, conn);
         self.update_suspension(cx, conn);

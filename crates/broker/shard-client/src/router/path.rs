@@ -11,6 +11,7 @@ use security::RateLimit;
 
 use super::connection::OutgoingRequest;
 use super::direct::Delayed;
+use super::used_shards::RepeatedBy;
 use crate::client::{Client, ConnectionDetails};
 use crate::gateway::Gateway;
 use crate::worker::{Activity, Output, WorkerSink};
@@ -175,12 +176,6 @@ impl ShardPaths {
         self.get(shard).is_some_and(|path| path.gateway.is_available())
     }
 
-    /// Returns `true` if a request of a connection waits for a shard. It searches all that do.
-    pub(super) fn has_waiting(&self, shard: ShardId, conn: ConnId) -> bool {
-        self.get(shard)
-            .is_some_and(|path| path.waiting.iter().rev().any(|waiting| waiting.conn == conn))
-    }
-
     /// Returns an available shard, preferably one that this node leads.
     pub(super) fn any_available(&self) -> Option<ShardId> {
         let available = self.paths.iter().filter(|path| path.gateway.is_available());
@@ -222,13 +217,12 @@ impl ShardPaths {
         shard: ShardId,
         conn: ConnId,
         client: Client,
-        is_resumable: bool,
+        repeated_by: RepeatedBy,
     ) -> bool {
         let Some(path) = self.get_mut(shard) else { return false };
-        if is_resumable {
-            path.gateway.connect_resumable(now, conn, client)
-        } else {
-            path.gateway.connect(now, conn, client)
+        match repeated_by {
+            RepeatedBy::Gateway => path.gateway.connect_resumable(now, conn, client),
+            RepeatedBy::Router => path.gateway.connect(now, conn, client),
         }
     }
 

@@ -34,7 +34,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known(conn) else { return };
         let mut hosts: Vec<_> = self.shards().collect();
         let others = [ShardId::META, connection.home()];
-        hosts.retain(|shard| !others.contains(shard) && self.can_return(*shard, conn, connection));
+        hosts.retain(|shard| !others.contains(shard) && self.can_return(*shard, connection));
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         connection.move_barriers = hosts.len();

@@ -8,15 +8,8 @@
 //! that uses a newer placement waits for a barrier on the home. So does a publish that could
 //! overtake a matching subscription.
 //!
-//! The home is the shard with the connection's session. A placement names the shard of each
-//! partition of a stream. A barrier is a request whose reply shows that a shard has started all
-//! earlier ones.
-//!
-//! A shard returns a request that it cannot execute, so that the router sends it elsewhere. The
-//! home is drained while it is down and has no write of the connection that it could return.
-//!
-//! A held request waits in the router. A request is essential if its connection must close when the
-//! request cannot be sent.
+//! The home is drained while it is down and has no write of the connection that it could return.
+//! The glossary in `ARCHITECTURE.md` has the other terms.
 
 use broker_api::{
     ConnId, Destination, ReadRequest, Reply, Request, RequestId, SessionRequest, ShardId,
@@ -27,6 +20,7 @@ use model::record::Address;
 use super::ShardRouter;
 use super::connection::{Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter};
 use super::path::{Context, ShardPaths};
+use super::used_shards::UsedShard;
 use crate::destination::{copy_for_any, is_report};
 use crate::placements::KnownPlacement;
 
@@ -84,7 +78,7 @@ fn can_overtake_home(
 /// Records that the former shard of a partition gets a barrier, which covers all moves up to this
 /// version of the placements.
 fn record_move_barrier(connection: &mut Connection, former: ShardId, version: u64) {
-    if let Some(attachment) = connection.attachment(former) {
+    if let Some(attachment) = connection.shards.attachment_mut(former) {
         attachment.barrier_version = version;
     }
     // The former shard sends the writes of a user with deny rules through the home. Count them as
@@ -136,32 +130,26 @@ impl ShardRouter {
     }
 
     /// Returns `true` if a shard, or its next leader, can still return a write of a connection.
-    pub(super) fn can_return(&self, shard: ShardId, conn: ConnId, connection: &Connection) -> bool {
+    pub(super) fn can_return(&self, shard: ShardId, connection: &Connection) -> bool {
         let is_drained = shard == connection.home()
             && connection.is_home_drained
             && !self.paths.is_available(shard);
-        let is_waiting =
-            || connection.waits_for.contains(&shard) && self.paths.has_waiting(shard, conn);
-        !is_drained && (connection.is_attached(shard) || is_waiting())
+        !is_drained && connection.shards.get(shard).is_some_and(UsedShard::can_have_requests)
     }
 
     /// Returns `true` for a write of a connection with a `no_local` subscription. The home must
     /// know its publisher, to keep it from that subscription.
     #[inline]
-    fn must_go_through_home(
-        &self,
-        conn: ConnId,
-        connection: &Connection,
-        request: &Request,
-    ) -> bool {
+    fn must_go_through_home(&self, connection: &Connection, request: &Request) -> bool {
         // A proxy only forwards for an in-process client, which the home serves directly.
-        let has_own_no_local = connection.has_no_local && connection.kind != ConnectionKind::Proxy;
+        let has_own_no_local =
+            connection.subscriptions.has_no_local && connection.kind != ConnectionKind::Proxy;
         if !has_own_no_local || !broker::is_routed_write(request) {
             return false;
         }
         // A home that is down is skipped, unless this write could overtake one that it returns.
         let home = connection.home();
-        self.paths.is_available(home) || self.can_return(home, conn, connection)
+        self.paths.is_available(home) || self.can_return(home, connection)
     }
 
     /// Looks up the route of a request. Returns `None` only if the connection does not exist.
@@ -171,12 +159,12 @@ impl ShardRouter {
         let destination = request.destination(connection.routing.publishes_directly);
         let home = connection.home();
         let tenant = connection.tenant();
-        let has_login = connection.login.is_some();
+        let has_login = connection.login().is_some();
 
         // `Route::Unplaced` leads to the home.
         let route_to = |placed: &KnownPlacement, shard: Option<ShardId>| match shard {
-            Some(shard) if !self.must_go_through_home(conn, connection, request) => {
-                self.placed_route(conn, connection, placed, shard)
+            Some(shard) if !self.must_go_through_home(connection, request) => {
+                self.placed_route(connection, placed, shard)
             }
             Some(_) | None => Route::Unplaced,
         };
@@ -216,7 +204,6 @@ impl ShardRouter {
     #[inline]
     fn placed_route(
         &self,
-        conn: ConnId,
         connection: &Connection,
         placed: &KnownPlacement,
         shard: ShardId,
@@ -227,10 +214,9 @@ impl ShardRouter {
             if former == shard {
                 continue;
             }
-            let has_sent_barrier = connection.attachments.iter().any(|attachment| {
-                attachment.shard == former && attachment.barrier_version >= move_version
-            });
-            if !has_sent_barrier && self.can_return(former, conn, connection) {
+            let attachment = connection.shards.attachment(former);
+            let has_sent_barrier = attachment.is_some_and(|it| it.barrier_version >= move_version);
+            if !has_sent_barrier && self.can_return(former, connection) {
                 return Route::AfterMove(former);
             }
         }
@@ -327,7 +313,7 @@ impl ShardRouter {
     fn can_home_return(&self, conn: ConnId) -> bool {
         self.connections
             .get(conn)
-            .is_some_and(|connection| self.can_return(connection.home(), conn, connection))
+            .is_some_and(|connection| self.can_return(connection.home(), connection))
     }
 
     /// Makes a request, and the later ones, wait.
@@ -393,7 +379,7 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_known(conn) else { return };
         let home = connection.home();
-        let attached = connection.attachments.iter().map(|attachment| attachment.shard);
+        let attached = connection.shards.attached();
         // Skip shard 0, because it has no copy of the streams.
         let others = attached.chain(self.shards()).filter(|shard| *shard != ShardId::META);
         let is_available = |shard: &ShardId| self.paths.is_available(*shard);

@@ -1,13 +1,9 @@
 //! Sends requests to a shard: attaches their connection, and keeps them while the shard cannot take
 //! them.
 //!
-//! The home is the shard with the connection's session. A request has moved if a shard has returned
-//! it because its partition is elsewhere, and `hops` counts these moves. A request is essential if
-//! its connection must close when it cannot be sent.
-//!
-//! A gateway is this worker's access to the leader of one shard, on this node or another. A
-//! connection is attached to a shard once that gateway knows it. A request's waiter says who gets
-//! its reply. A barrier is a request whose reply shows that a shard has started all earlier ones.
+//! A request has moved if a shard has returned it because its partition is elsewhere, and `hops`
+//! counts these moves. A request is essential if its connection must close when it cannot be sent.
+//! The glossary in `ARCHITECTURE.md` has the other terms.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +14,11 @@ use broker_api::{
 
 use super::ShardRouter;
 use super::connection::{
-    Attachment, Connection, ConnectionKind, HoldReason, OutgoingRequest, PendingRequest, Returned,
-    Waiter,
+    Connection, ConnectionKind, HoldReason, Identity, OutgoingRequest, PendingRequest, Returned,
+    Status, Waiter,
 };
 use super::path::{Context, Event, QueuedEvent, WaitingRequest};
+use super::used_shards::RepeatedBy;
 use crate::destination::{can_be_split, is_query, request_bytes};
 use crate::resume::{is_unacknowledged, repeatable_copy};
 use crate::worker::Output;
@@ -69,18 +66,19 @@ fn copy_for_failover(
     request: &Request,
     is_essential: bool,
 ) -> Option<(Box<Request>, usize)> {
-    // Keep no copy for the home, whose gateway repeats requests itself. Keep none for a client that
-    // follows the leaders of its partitions either, because it must hear of the failure.
+    // Keep no copy for a client that follows the leaders of its partitions, because it must hear of
+    // the failure.
     let has_session = is_essential && connection.session.is_some();
-    let is_repeated_by_router = shard != connection.home()
+    let is_repeated_by_router = !connection.shards.is_restored_on(shard)
         && connection.kind == ConnectionKind::Resumable
+        && connection.status != Status::Failed
         && (connection.routing.publishes_directly || has_session);
     let can_wait = matches!(
         waiter,
         Waiter::Session(_)
             | Waiter::Repeated(_)
             | Waiter::Move
-            | Waiter::Hold(HoldReason::Relay | HoldReason::Move(_))
+            | Waiter::Hold(HoldReason::Relay | HoldReason::Barrier | HoldReason::Move(_))
     );
     if is_repeated_by_router && can_wait { repeatable_copy(request, has_session) } else { None }
 }
@@ -98,19 +96,16 @@ impl ShardRouter {
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         // Record the shard, so that the session's next barrier also waits for this request.
-        if needs_later_barrier(&outgoing) && !connection.unflushed.contains(&shard) {
-            connection.unflushed.push(shard);
-        }
+        let used = connection.shards.entry(shard);
+        used.is_unflushed |= needs_later_barrier(&outgoing);
 
         let Some(path) = self.paths.get(shard) else {
             // Try again later, because this node has yet to learn of the shard.
             return self.delay(cx, conn, Some(shard), outgoing);
         };
 
-        // Keep the order: if an earlier request of this connection may be in the shard's queue, put
-        // this one behind it.
-        let has_waiting_requests = connection.waiting_bytes > 0;
-        let must_queue = has_waiting_requests && !path.waiting.is_empty();
+        // Keep the order: a request never passes an earlier one of its connection in the queue.
+        let must_queue = used.queued > 0;
         // During a failover, the gateway keeps a resumable connection's requests for the next
         // leader.
         let gateway_takes_request =
@@ -126,7 +121,7 @@ impl ShardRouter {
             return self.reject(cx, shard, conn, outgoing);
         }
 
-        connection.waits_for.insert(shard);
+        connection.shards.entry(shard).queued += 1;
         self.charge_waiting(cx, conn, &mut outgoing);
         if let Some(path) = self.paths.get_mut(shard) {
             path.waiting.push_back(WaitingRequest { conn, outgoing, since: now });
@@ -145,9 +140,8 @@ impl ShardRouter {
         conn: ConnId,
         mut outgoing: OutgoingRequest,
     ) {
-        // A request that has waited is dropped if its connection is gone.
-        let Some(connection) = self.connections.get(conn) else { return };
-        let is_attached = connection.is_attached(shard) || self.attach(cx, shard, conn);
+        let Some(connection) = self.connections.get_known(conn) else { return };
+        let is_attached = connection.shards.is_attached(shard) || self.attach(cx, shard, conn);
         if !is_attached {
             return self.reject(cx, shard, conn, outgoing);
         }
@@ -201,7 +195,7 @@ impl ShardRouter {
             self.paths.request(cx, shard, conn, None, ShardRequest::PublishDirectly.into());
         } else if matches!(outgoing.request, Request::Publish(_)) {
             // The connection introduces itself once, before its first publish on the shard.
-            if let Some(attachment) = connection.attachment(shard)
+            if let Some(attachment) = connection.shards.attachment_mut(shard)
                 && !attachment.is_publisher_introduced
             {
                 attachment.is_publisher_introduced = true;
@@ -224,26 +218,21 @@ impl ShardRouter {
     }
 
     /// Registers a connection on a shard, which can be its home, and sends that shard its state.
-    /// Returns `false` if the connection has no login or is closing, or the shard does not take it.
+    /// Returns `false` if the connection has no login or has failed, or the shard does not take it.
     pub(super) fn attach(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get_known_mut(conn) else { return false };
-        if connection.login.is_none() || connection.kind == ConnectionKind::Closing {
+        if connection.login().is_none() || connection.status == Status::Failed {
             return false;
         }
 
-        // Only the home has a session that its gateway could resume after a failover.
-        let is_home = shard == connection.home();
-        let is_resumable = is_home && connection.kind == ConnectionKind::Resumable;
+        let repeated_by = connection.repeater_on(shard);
         let is_connected =
-            self.paths.connect(cx.now, shard, conn, connection.client(), is_resumable);
+            self.paths.connect(cx.now, shard, conn, connection.client(), repeated_by);
         if !is_connected {
             return false;
         }
 
-        connection.attachments.push(Attachment::new(shard, is_resumable));
-        if is_home {
-            connection.awaits_home = false;
-        }
+        connection.shards.entry(shard).attach(repeated_by);
         self.send_connection_state(cx, shard, conn);
         true
     }
@@ -268,9 +257,7 @@ impl ShardRouter {
 
     /// Gives a shard the connection's current login.
     pub(super) fn adopt(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
-        if let Some(login) =
-            self.connections.get(conn).and_then(|connection| connection.login.clone())
-        {
+        if let Some(login) = self.connections.get(conn).and_then(Connection::login).cloned() {
             let login = Login { label: cx.worker.client(conn).label, ..login };
             let request = ShardRequest::Adopt(Box::new(login)).into();
             self.transmit(cx, shard, conn, OutgoingRequest::for_waiter(Waiter::Adopt, request));
@@ -335,9 +322,9 @@ impl ShardRouter {
     /// Tells the session that its connection cannot continue.
     pub(super) fn close(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         if let Some(connection) = self.connections.get_mut(conn)
-            && connection.kind != ConnectionKind::Closing
+            && connection.status != Status::Failed
         {
-            connection.kind = ConnectionKind::Closing;
+            connection.status = Status::Failed;
             cx.worker.notice(conn, Notice::BrokerClosed);
         }
     }
@@ -352,7 +339,7 @@ impl ShardRouter {
         mut repeated: Vec<OutgoingRequest>,
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        connection.waits_for.insert(shard);
+        connection.shards.entry(shard).queued += repeated.len() as u32;
         repeated.iter_mut().for_each(|outgoing| self.charge_waiting(cx, conn, outgoing));
 
         let Some(path) = self.paths.get_mut(shard) else {
@@ -513,11 +500,24 @@ impl ShardRouter {
         self.waiting_bytes -= bytes;
         if let Some(connection) = self.connections.get_mut(conn) {
             connection.waiting_bytes -= bytes;
-            if connection.waiting_bytes == 0 {
-                connection.waits_for.clear();
-            }
         }
         self.update_suspension(cx, conn);
+    }
+
+    /// Returns a request that was taken from the queue of a shard, and releases its charge.
+    fn dequeue(
+        &mut self,
+        cx: &mut Context<'_>,
+        shard: ShardId,
+        WaitingRequest { conn, mut outgoing, .. }: WaitingRequest,
+    ) -> OutgoingRequest {
+        if let Some(connection) = self.connections.get_known_mut(conn) {
+            let used = connection.shards.entry(shard);
+            debug_assert!(used.queued > 0, "each queued request is counted");
+            used.queued -= 1;
+        }
+        self.uncharge_waiting(cx, conn, &mut outgoing);
+        outgoing
     }
 
     /// Suspends a connection while one of its shards does, or while too many of its requests wait.
@@ -526,7 +526,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let is_suspended = connection.waiting_bytes >= SUSPEND_BYTES
             || connection.live_run.is_blocked
-            || connection.attachments.iter().any(|attachment| attachment.is_suspended);
+            || connection.shards.is_any_suspended();
         if connection.is_suspended != is_suspended {
             connection.is_suspended = is_suspended;
             cx.worker.suspend_requests(conn, is_suspended);
@@ -589,10 +589,9 @@ impl ShardRouter {
             if path.waiting.is_empty() || !path.is_ready() {
                 break;
             }
-            let Some(WaitingRequest { conn, mut outgoing, .. }) = path.waiting.pop_front() else {
-                break;
-            };
-            self.uncharge_waiting(cx, conn, &mut outgoing);
+            let Some(waiting) = path.waiting.pop_front() else { break };
+            let conn = waiting.conn;
+            let outgoing = self.dequeue(cx, shard, waiting);
             self.transmit(cx, shard, conn, outgoing);
         }
     }
@@ -607,7 +606,8 @@ impl ShardRouter {
                 break;
             }
             let Some(conn) = path.detached.pop_front() else { break };
-            if self.connections.get(conn).is_some_and(|connection| !connection.is_attached(shard)) {
+            let connection = self.connections.get_mut(conn);
+            if connection.is_some_and(|connection| connection.shards.entry(shard).unschedule()) {
                 let is_attached = self.attach(cx, shard, conn);
                 if !is_attached {
                     self.attach_later(cx, shard, conn);
@@ -629,7 +629,7 @@ impl ShardRouter {
 
         let shard = path.shard;
         let down_since = path.down_since.unwrap_or(now);
-        for mut waiting in std::mem::take(&mut path.waiting) {
+        for waiting in std::mem::take(&mut path.waiting) {
             let conn = waiting.conn;
             let deadline = if waiting.outgoing.is_essential {
                 waiting.since.max(down_since) + ESSENTIAL_WAIT_MAX
@@ -647,11 +647,11 @@ impl ShardRouter {
                 continue;
             }
 
-            self.uncharge_waiting(cx, conn, &mut waiting.outgoing);
+            let outgoing = self.dequeue(cx, shard, waiting);
             if is_resumable {
-                self.transmit(cx, shard, conn, waiting.outgoing);
+                self.transmit(cx, shard, conn, outgoing);
             } else {
-                self.reject(cx, shard, conn, waiting.outgoing);
+                self.reject(cx, shard, conn, outgoing);
             }
         }
     }
@@ -675,10 +675,12 @@ impl ShardRouter {
         for (number, gather) in std::mem::take(&mut connection.gathers) {
             self.forget_gather(conn, number, &gather);
         }
-        connection.subscriptions.values().for_each(|subscription| self.unindex(conn, subscription));
+        for subscription in connection.subscriptions.recorded.values() {
+            self.unindex(conn, subscription);
+        }
 
-        for attachment in &connection.attachments {
-            self.paths.disconnect(cx, attachment.shard, conn);
+        for shard in connection.shards.attached() {
+            self.paths.disconnect(cx, shard, conn);
         }
     }
 
@@ -699,7 +701,7 @@ impl ShardRouter {
             // A closed connection cannot wait for a barrier, so treat the barrier as passed.
             connection.pass_barrier();
 
-            if connection.login.is_some() {
+            if connection.login().is_some() {
                 self.uncharge_waiting(cx, conn, &mut outgoing);
                 self.route(cx, conn, outgoing);
             } else {
@@ -717,15 +719,14 @@ impl ShardRouter {
         mut outgoing: OutgoingRequest,
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        // Shard 0 would only return the requests, so use the default home in its place. This is
-        // tried only for the first request, which takes the description of the client.
-        let is_resumable = false;
-        if let Some(client) = connection.unidentified.take()
+        // Shard 0 would only return the requests, so use the default home in its place.
+        let home = ShardId::DEFAULT_HOME;
+        if let Identity::Unknown(client) = &connection.identity
             && connection.entry == ShardId::META
-            && self.paths.connect(cx.now, ShardId::DEFAULT_HOME, conn, *client, is_resumable)
+            && self.paths.connect(cx.now, home, conn, (**client).clone(), RepeatedBy::Router)
         {
-            connection.entry = ShardId::DEFAULT_HOME;
-            connection.attachments.push(Attachment::new(connection.entry, is_resumable));
+            connection.entry = home;
+            connection.shards.entry(home).attach(RepeatedBy::Router);
         }
 
         let entry = connection.entry;
@@ -736,16 +737,16 @@ impl ShardRouter {
     /// Transmits the requests of a connection that wait in the path with this index.
     fn flush_path_of(&mut self, cx: &mut Context<'_>, index: usize, conn: ConnId) {
         let path = self.paths.at(index);
-        if !path.waiting.iter().any(|waiting| waiting.conn == conn) {
+        let shard = path.shard;
+        if !self.connections.get(conn).is_some_and(|it| it.shards.has_queued(shard)) {
             return;
         }
 
         let (of_connection, others): (Vec<_>, Vec<_>) =
             path.waiting.drain(..).partition(|waiting| waiting.conn == conn);
         path.waiting = others.into();
-        let shard = path.shard;
-        for WaitingRequest { mut outgoing, .. } in of_connection {
-            self.uncharge_waiting(cx, conn, &mut outgoing);
+        for waiting in of_connection {
+            let outgoing = self.dequeue(cx, shard, waiting);
             self.transmit(cx, shard, conn, outgoing);
         }
     }

@@ -11,9 +11,8 @@
 //! The connection's requests are held during these stages, with `HoldReason::Relay`. A pause
 //! follows each return to the home, so a client that mixes both kinds of messages rarely waits.
 //!
-//! The home is the shard with the session. It forwards the messages that it gets to their
-//! partitions. A bypass sends them around the home, to one partition on another shard. The
-//! placements name the shard of each partition.
+//! The home forwards the messages that it gets to their partitions. A bypass sends them around the
+//! home, to one partition on another shard.
 
 use std::time::{Duration, Instant};
 
@@ -27,9 +26,10 @@ use model::system_subjects::is_birth;
 
 use super::ShardRouter;
 use super::connection::{
-    CLOSING_BARRIER_ID, Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter,
+    CLOSING_BARRIER_ID, Connection, ConnectionKind, HoldReason, OutgoingRequest, Status, Waiter,
 };
 use super::path::{Context, ShardPaths};
+use super::used_shards::UsedShard;
 use crate::placements::Placements;
 use crate::worker::WorkerSink;
 
@@ -98,7 +98,6 @@ pub(super) struct SessionPublisher {
     returned: usize,
     paused_until: Option<Instant>,
     pause: Duration,
-    is_closed: bool,
 }
 
 impl SessionPublisher {
@@ -213,7 +212,7 @@ impl Connection {
             return self.routing.publishes_directly.then_some(ShardRequest::PublishDirectly);
         }
         let client = self.session.as_ref()?.name.clone();
-        let user = self.login.as_ref()?.unverified_user.clone();
+        let user = self.login()?.unverified_user.clone();
         Some(ShardRequest::IdentifyPublisher { client, user })
     }
 
@@ -336,8 +335,7 @@ impl ShardRouter {
         shards.dedup();
         // Skip a shard without an attachment or queued requests: no message is in flight there.
         shards.retain(|shard| {
-            connection.attachments.iter().any(|attachment| attachment.shard == *shard)
-                || self.paths.get(*shard).is_some_and(|path| !path.waiting.is_empty())
+            connection.shards.get(*shard).is_some_and(UsedShard::can_have_requests)
         });
 
         connection.hold = Some(HoldReason::Relay);
@@ -441,9 +439,7 @@ impl ShardRouter {
                 session.returned = 0;
                 session.pause_bypass(now);
                 // Tell each shard again who the publisher is before its next publish there.
-                for attachment in &mut connection.attachments {
-                    attachment.is_publisher_introduced = false;
-                }
+                connection.shards.forget_introductions();
             }
             // The stage was not reached, so the order of the messages cannot be kept.
             AwaitedStage::Stored(_) | AwaitedStage::Delivered => {
@@ -452,7 +448,7 @@ impl ShardRouter {
             }
         }
 
-        let is_closed = session.is_closed;
+        let is_closed = connection.status == Status::Closed;
         self.end_hold(cx, conn, HoldReason::Relay);
         // The next poll removes a closed connection, unless its requests await another stage.
         if is_closed
@@ -490,15 +486,25 @@ impl ShardRouter {
     /// Returns `false` for any other connection.
     pub(super) fn keep_closed(&mut self, cx: &mut Context<'_>, conn: ConnId) -> bool {
         let Some(connection) = self.connections.get_mut(conn) else { return false };
-        let Some(session) = &mut connection.session else {
+        if connection.status == Status::Failed {
+            return false;
+        }
+        let Some(session) = &connection.session else {
             return self.keep_until_flushed(cx, conn);
         };
-        session.is_closed = session.awaited.is_some() && connection.kind != ConnectionKind::Closing;
-        if session.is_closed {
-            cx.worker.retain(conn);
-            self.closing.insert((cx.now.instant + CLOSING_MAX, conn));
+        let awaits_stage = session.awaited.is_some();
+        if awaits_stage {
+            self.mark_closed(cx, conn);
         }
-        session.is_closed
+        awaits_stage
+    }
+
+    /// Keeps a connection for at most [`CLOSING_MAX`]. The worker does not reuse its id meanwhile.
+    fn mark_closed(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        let Some(connection) = self.connections.get_known_mut(conn) else { return };
+        connection.status = Status::Closed;
+        cx.worker.retain(conn);
+        self.closing.insert((cx.now.instant + CLOSING_MAX, conn));
     }
 
     /// Delays the removal of a closed connection whose last writes a shard can still send back for
@@ -508,7 +514,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known(conn) else { return false };
         // One of the paths is that of shard 0. A write moves only between data shards.
         let has_several_data_shards = self.paths.len() > 2;
-        let is_flushed = connection.unflushed.is_empty() && !connection.is_held();
+        let is_flushed = !connection.shards.has_unflushed() && !connection.is_held();
         if is_flushed
             || !has_several_data_shards
             || !connection.routing.works_without_home
@@ -519,13 +525,12 @@ impl ShardRouter {
 
         // Unsubscribe now, so that the other members of its queue groups get the messages
         // meanwhile.
-        for number in connection.subscriptions.keys().copied().collect::<Vec<_>>() {
+        let numbers: Vec<_> = connection.subscriptions.recorded.keys().copied().collect();
+        self.mark_closed(cx, conn);
+        for number in numbers {
             self.unsubscribe(cx, conn, None, number);
         }
 
-        // Keep the worker from giving the id to a new connection meanwhile.
-        cx.worker.retain(conn);
-        self.closing.insert((cx.now.instant + CLOSING_MAX, conn));
         let barrier = OutgoingRequest::new(Some(CLOSING_BARRIER_ID), ShardRequest::Barrier.into());
         self.submit(cx, conn, barrier);
         true

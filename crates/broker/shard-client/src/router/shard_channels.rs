@@ -18,6 +18,7 @@ use broker_api::{
 use super::ShardRouter;
 use super::output::RECONNECT_DELAY;
 use super::path::{Context, Event};
+use super::used_shards::RepeatedBy;
 use crate::client::Client;
 use crate::worker::Output;
 
@@ -130,8 +131,7 @@ impl ShardRouter {
         // The initiator sends at once, so the other end opens first.
         for (shard, peer) in [(to, from), (from, to)] {
             let is_initiator = shard == from;
-            let is_resumable = false;
-            if !self.paths.connect(cx.now, shard, conn, internal_client(), is_resumable) {
+            if !self.paths.connect(cx.now, shard, conn, internal_client(), RepeatedBy::Router) {
                 return self.close_shard_channel(cx, index);
             }
             let request = ShardRequest::OpenPipe { peer, is_initiator, epoch }.into();

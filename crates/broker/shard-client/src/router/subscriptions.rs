@@ -4,9 +4,7 @@
 //! A consumer sends its output to the subscribers on its own shard. Outside the home, a subscription
 //! gets nothing else, so no message arrives twice.
 //!
-//! The home is the shard with the connection's session. The router keeps a copy of a recorded
-//! subscription for the other shards. A proxy stands for a local client, which runs inside a
-//! kernel.
+//! The router keeps a copy of a recorded subscription for the shards other than the home.
 
 use broker_api::{
     ConnId, LeafLinkRequest, LeafLinkSubscribe, Reply, Request, RequestId, SendRetained,
@@ -16,7 +14,7 @@ use bytes::Bytes;
 use model::subject::Subject;
 
 use super::ShardRouter;
-use super::connection::{Connection, ConnectionKind, OutgoingRequest, Waiter};
+use super::connection::{ConnectionKind, OutgoingRequest, Waiter};
 use super::path::Context;
 use crate::split::Merge;
 use crate::worker::Output;
@@ -54,13 +52,6 @@ pub fn copy_subscription(subscribe: &Subscribe) -> Subscribe {
     }
 }
 
-impl Connection {
-    /// Returns the attached shards that mirror the subscriptions.
-    fn attached_mirrors(&self) -> Vec<ShardId> {
-        self.mirrors.iter().copied().filter(|shard| self.is_attached(*shard)).collect()
-    }
-}
-
 impl ShardRouter {
     /// Sends a subscription to the home shard. If consumers on other shards can deliver to it, the
     /// router also records a copy, so that it can repeat the subscription on those shards.
@@ -81,7 +72,7 @@ impl ShardRouter {
             return self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
         }
 
-        connection.has_no_local |= subscribe.no_local;
+        connection.subscriptions.has_no_local |= subscribe.no_local;
         self.record(cx, conn, copy_subscription(&subscribe));
 
         // If the router replies in place of the home, no id is left for the home to answer.
@@ -94,7 +85,7 @@ impl ShardRouter {
             && awaits_home_reply
             && connection.routing.publishes_directly
         {
-            connection.subscribing.push_back(number);
+            connection.subscriptions.unconfirmed.push_back(number);
         }
         let request = Request::Session(SessionRequest::Subscribe(subscribe));
         let waiter = Waiter::Subscribe(id, number);
@@ -111,7 +102,7 @@ impl ShardRouter {
         request: Box<LeafLinkRequest>,
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        connection.has_no_local = true;
+        connection.subscriptions.has_no_local = true;
         let home = connection.home();
         let mut waiter = id.map_or(Waiter::None, Waiter::Session);
         if let LeafLinkRequest::Subscribe(subscribe) = &*request {
@@ -127,7 +118,7 @@ impl ShardRouter {
     /// Records a subscription, and passes it on to the shards that need it.
     fn record(&mut self, cx: &mut Context<'_>, conn: ConnId, subscribe: Subscribe) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        for shard in connection.attached_mirrors() {
+        for shard in connection.shards.attached_mirrors() {
             let request =
                 Request::Session(SessionRequest::Subscribe(copy_subscription(&subscribe)));
             self.paths.request(cx, shard, conn, None, request);
@@ -137,7 +128,9 @@ impl ShardRouter {
         let filter = subscribe.filter.clone();
         let shards = self.placements.push_subjects.shards_for(connection.tenant(), &filter);
         self.state_bytes += memory(&subscribe);
-        if let Some(replaced) = connection.subscriptions.insert(number, Box::new(subscribe)) {
+        if let Some(replaced) =
+            connection.subscriptions.recorded.insert(number, Box::new(subscribe))
+        {
             self.unindex(conn, &replaced);
         }
         self.subscriptions.insert(&filter, conn, number);
@@ -156,7 +149,7 @@ impl ShardRouter {
     ) -> Option<RequestId> {
         let connection = self.connections.get_known(conn)?;
         let home = connection.home();
-        let uses_others = connection.attachments.iter().any(|attachment| attachment.shard != home);
+        let uses_others = connection.shards.attached().any(|shard| shard != home);
         if self.paths.is_available(home) || !uses_others || !connection.routing.works_without_home {
             return id;
         }
@@ -177,10 +170,8 @@ impl ShardRouter {
             && let Some((client_shard, _)) = self.paths.owners.get(&conn)
             && *client_shard != home
         {
-            // The shards in `mirrors` get the subscriptions again after a failover.
-            if !connection.mirrors.contains(&home) {
-                connection.mirrors.push(home);
-            }
+            // A mirror gets the subscriptions again after a failover.
+            connection.shards.entry(home).is_mirror = true;
             self.send(cx, home, conn, outgoing);
             return;
         }
@@ -190,23 +181,20 @@ impl ShardRouter {
         if connection.kind == ConnectionKind::Proxy {
             let is_unsubscribe =
                 matches!(outgoing.request, Request::Session(SessionRequest::Unsubscribe(_)));
-            if is_unsubscribe && connection.is_attached(home) {
+            if is_unsubscribe && connection.shards.is_attached(home) {
                 self.send(cx, home, conn, outgoing);
             }
             return;
         }
 
         let needs_reply = !matches!(outgoing.waiter, Waiter::None | Waiter::Subscribe(None, _));
-        if needs_reply || connection.is_attached(home) || self.paths.is_available(home) {
+        if needs_reply || connection.shards.is_attached(home) || self.paths.is_available(home) {
             self.send(cx, home, conn, OutgoingRequest { is_essential: true, ..outgoing });
             return;
         }
 
         // The home is down. Drop the request, because attaching sends all recorded subscriptions.
-        if !connection.awaits_home {
-            connection.awaits_home = true;
-            self.attach_later(cx, home, conn);
-        }
+        self.attach_later(cx, home, conn);
     }
 
     /// Ends the subscription or the tail request with this number on all shards that have it.
@@ -225,10 +213,10 @@ impl ShardRouter {
         let id = self.answer_if_home_is_down(cx, conn, id, Reply::Done);
 
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        let mirrors = connection.attached_mirrors();
+        let mirrors = connection.shards.attached_mirrors();
         if let Some(id) = id
             && !mirrors.is_empty()
-            && let Some(removed) = connection.subscriptions.remove(&number)
+            && let Some(removed) = connection.subscriptions.recorded.remove(&number)
         {
             // Wait for the home and all mirrors, so that the reply follows their last deliveries.
             let shards = [connection.home()].into_iter().chain(mirrors);
@@ -257,7 +245,7 @@ impl ShardRouter {
     ) {
         let request = || Request::Session(SessionRequest::LimitSubscription { number, remaining });
         let Some(connection) = self.connections.get_known(conn) else { return };
-        for shard in connection.attached_mirrors() {
+        for shard in connection.shards.attached_mirrors() {
             self.paths.request(cx, shard, conn, None, request());
         }
         let id = self.answer_if_home_is_down(cx, conn, id, Reply::Done);
@@ -268,8 +256,8 @@ impl ShardRouter {
     pub(super) fn forget_subscription(&mut self, cx: &mut Context<'_>, conn: ConnId, number: u32) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         // Only the subscriptions that can get the output of consumers are recorded.
-        let Some(removed) = connection.subscriptions.remove(&number) else { return };
-        for shard in connection.attached_mirrors() {
+        let Some(removed) = connection.subscriptions.recorded.remove(&number) else { return };
+        for shard in connection.shards.attached_mirrors() {
             let request = Request::Session(SessionRequest::Unsubscribe(number));
             self.paths.request(cx, shard, conn, None, request);
         }
@@ -293,9 +281,10 @@ impl ShardRouter {
         let is_missing = |(conn, number): &(ConnId, u32)| {
             self.connections.get(*conn).is_some_and(|connection| {
                 connection.tenant() == tenant
-                    && !connection.mirrors.contains(&shard)
+                    && !connection.shards.is_mirror(shard)
                     && connection
                         .subscriptions
+                        .recorded
                         .get(number)
                         .is_some_and(|subscribe| subscribe.filter.matches(subject))
             })
@@ -307,13 +296,11 @@ impl ShardRouter {
     /// Makes a shard mirror the subscriptions, and attaches the connection to it if necessary.
     fn mirror_soon(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        if connection.is_attached(shard) {
+        if connection.shards.is_attached(shard) {
             self.mirror(cx, shard, conn);
-        } else if !connection.mirrors.contains(&shard)
-            && let Some(path) = self.paths.get_mut(shard)
-        {
-            connection.mirrors.push(shard);
-            path.detached.push_back(conn);
+        } else if self.paths.get(shard).is_some() {
+            connection.shards.entry(shard).is_mirror = true;
+            self.schedule_attachment(shard, conn);
         }
     }
 
@@ -321,9 +308,9 @@ impl ShardRouter {
     pub(super) fn mirror(&mut self, cx: &mut Context<'_>, shard: ShardId, conn: ConnId) {
         if let Some(connection) = self.connections.get_mut(conn)
             && connection.routing.receives_consumer_output
-            && !connection.mirrors.contains(&shard)
+            && !connection.shards.is_mirror(shard)
         {
-            connection.mirrors.push(shard);
+            connection.shards.entry(shard).is_mirror = true;
             self.send_subscriptions(cx, shard, conn);
         }
     }
@@ -335,7 +322,7 @@ impl ShardRouter {
         conn: ConnId,
     ) {
         let Some(connection) = self.connections.get_known(conn) else { return };
-        for subscribe in connection.subscriptions.values() {
+        for subscribe in connection.subscriptions.recorded.values() {
             let request = Request::Session(SessionRequest::Subscribe(copy_subscription(subscribe)));
             self.paths.request(cx, shard, conn, None, request);
         }

@@ -311,7 +311,7 @@ impl ShardRouter {
             .paths
             .get(home)
             .is_some_and(|path| path.gateway.is_available() && path.gateway.epoch().is_none());
-        if !is_connected_to_leader || !connection.is_attached(home) || connection.is_held() {
+        if !is_connected_to_leader || !connection.shards.is_attached(home) || connection.is_held() {
             publisher.begin_backoff(now);
             return Some(outgoing);
         }
@@ -335,7 +335,7 @@ impl ShardRouter {
     /// Sends a request about a direct route to the connection's home, if it is attached there.
     fn send_route_request(&mut self, cx: &mut Context<'_>, conn: ConnId, request: DirectRequest) {
         if let Some(connection) = self.connections.get(conn)
-            && connection.is_attached(connection.home())
+            && connection.shards.is_attached(connection.home())
         {
             self.send(cx, connection.home(), conn, OutgoingRequest::new(None, request.into()));
         }

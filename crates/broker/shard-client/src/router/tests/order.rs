@@ -58,7 +58,7 @@ impl Fixture {
     fn publish_after_move(&mut self) {
         self.place(&[2]);
         self.request(None, publish("second"));
-        if self.router.connections.get(self.conn).unwrap().has_no_local {
+        if self.router.connections.get(self.conn).unwrap().subscriptions.has_no_local {
             self.send(0, &FromLeader::Notice(ShardNotice::PartitionMoved.into()));
         }
         self.return_writes(0, 2);
