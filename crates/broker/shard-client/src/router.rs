@@ -1,10 +1,13 @@
 //! One worker's way to all shards (ADR 90).
 //!
 //! ```text
-//!  session -> request -> route -> send -----> Gateway of the shard
-//!                          ^        '-> waits while the shard is unavailable or congested
-//!                          '-- Moved <- output <- events <------'
+//!  session -> request -> backlog -> route -> send -> queue of the shard -> Gateway
+//!                           ^                                                |
+//!                           '--------- Moved <- output <- events <-----------'
 //! ```
+//!
+//! A request passes the backlog and the queue at once, unless it must wait there for its order or
+//! for its shard. `docs/internals/cluster.md` explains both waits.
 //!
 //! A gateway's output cannot call a gateway, so it is queued as events. Each public method handles
 //! them before it returns.
@@ -12,12 +15,14 @@
 //! Handling a request or an event never removes a connection. The steps look it up again after each
 //! call that borrows the router, and `Connections::get_known` asserts that it is still there.
 
+mod backlog;
 mod connection;
 mod direct;
 mod gather;
+mod order;
 mod output;
 mod path;
-mod returned;
+mod request;
 mod route;
 mod send;
 mod session;
@@ -27,7 +32,7 @@ mod subscriptions;
 mod tests;
 mod used_shards;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -37,10 +42,10 @@ use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, MemoryClass};
 use model::log_throttle::LogThrottle;
 
-use self::connection::{Connection, ConnectionKind, Connections, OutgoingRequest};
+use self::connection::{Connection, ConnectionKind, Connections};
 use self::direct::DirectState;
 use self::path::{Context, ShardPaths};
-use self::send::DelayedRetry;
+use self::request::OutgoingRequest;
 use self::shard_channels::ShardChannel;
 pub use self::subscriptions::copy_subscription;
 use crate::client::Client;
@@ -91,8 +96,8 @@ pub struct ShardRouter {
     direct: DirectState,
     /// The peer connections of direct routes that end with the next poll.
     failed_peers: Vec<(ShardConnectionId, ShardConnectionError)>,
-    /// The requests that have moved and are sent again after a delay, oldest first.
-    retries: VecDeque<DelayedRetry>,
+    /// The times at which the delays of backlogs end.
+    delays: BTreeSet<(Instant, ConnId)>,
     /// The times at which split requests stop waiting, each with its connection and its number.
     timers: BTreeSet<(Instant, ConnId, u64)>,
     /// The times at which closed connections stop waiting for their earlier messages.
@@ -135,7 +140,7 @@ impl ShardRouter {
             shard_channels: Vec::new(),
             direct: DirectState::default(),
             failed_peers: Vec::new(),
-            retries: VecDeque::new(),
+            delays: BTreeSet::new(),
             timers: BTreeSet::new(),
             closing: BTreeSet::new(),
             last_id: 0,
@@ -648,7 +653,7 @@ impl ShardRouter {
         self.poll_at = None;
         self.poll_paths(cx);
         self.poll_shard_channels(cx);
-        self.run_retries(cx);
+        self.end_delays(cx);
         self.run_timers(cx);
         self.handle_events(cx);
         self.charge();
@@ -675,10 +680,10 @@ impl ShardRouter {
 
     /// Returns the time at which [`ShardRouter::poll`] must be called.
     pub fn shard_conn_deadline(&self) -> Option<Instant> {
-        let retry = self.retries.front().map(|retry| retry.at);
+        let delay = self.delays.first().map(|(at, _)| *at);
         let timer = self.timers.first().map(|(at, ..)| *at);
         let closing = self.closing.first().map(|(at, _)| *at);
-        let of_router = [self.poll_at, retry, timer, closing, self.direct.deadline()];
+        let of_router = [self.poll_at, delay, timer, closing, self.direct.deadline()];
         self.gateways().map(Gateway::shard_conn_deadline).chain(of_router).flatten().min()
     }
 

@@ -9,7 +9,9 @@ use broker_api::{
 };
 use model::record::Address;
 
+use super::backlog::Backlog;
 use super::direct::LiveMessageRun;
+use super::request::PendingRequest;
 use super::session::SessionPublisher;
 use super::used_shards::{RepeatedBy, UsedShards};
 use crate::client::Client;
@@ -24,89 +26,6 @@ const IDLE_CAPACITY: usize = 16;
 /// The id of the barrier that follows the last writes of a closed connection. Nobody waits for its
 /// reply: the connection is removed when it ends.
 pub(super) const CLOSING_BARRIER_ID: RequestId = RequestId::NONE;
-
-/// The receiver of a reply.
-#[derive(Debug)]
-pub(super) enum Waiter {
-    /// The reply is not needed.
-    None,
-    /// Like `None`, for a publish to this address that has an id only because it has moved.
-    Unacknowledged(Box<Address>),
-    /// The session waits for the reply to its request with this id.
-    Session(RequestId),
-    /// Like `Session`, for a change that a former leader may have made.
-    Repeated(RequestId),
-    /// The request is the part with this index of the split request with this number.
-    Part(u64, usize),
-    /// The request adds the subscription with this number, which is forgotten if that fails.
-    Subscribe(Option<RequestId>, u32),
-    /// Any shard can answer the session. Contains a copy of the request, in case this one fails.
-    Any(RequestId, Box<Request>),
-    /// The request attaches the connection.
-    Adopt,
-    /// The held requests wait for the reply, unless they have been released otherwise.
-    Hold(HoldReason),
-    /// The request is one of [`Connection::move_barriers`].
-    Move,
-}
-
-/// Output of the home that waits for [`Connection::move_barriers`].
-#[derive(Debug)]
-pub(super) enum Returned {
-    /// A partition may have moved.
-    Move,
-    Request(ShardId, Box<OutgoingRequest>),
-}
-
-/// A request on its way to a shard.
-#[derive(Debug)]
-pub(super) struct OutgoingRequest {
-    pub(super) waiter: Waiter,
-    pub(super) request: Request,
-    /// The number of times that it has moved.
-    pub(super) hops: u8,
-    /// The connection cannot continue if the request cannot be sent.
-    pub(super) is_essential: bool,
-    /// The shard that has returned the request has authorized it.
-    pub(super) is_authorized: bool,
-    /// The memory that is charged while it waits.
-    pub(super) bytes: usize,
-}
-
-impl OutgoingRequest {
-    /// Wraps a request of a session.
-    #[inline]
-    pub(super) fn new(id: Option<RequestId>, request: Request) -> Self {
-        Self::for_waiter(id.map_or(Waiter::None, Waiter::Session), request)
-    }
-
-    #[inline]
-    pub(super) fn for_waiter(waiter: Waiter, request: Request) -> Self {
-        Self { waiter, request, hops: 0, is_essential: false, is_authorized: false, bytes: 0 }
-    }
-}
-
-/// A request in flight.
-#[derive(Debug)]
-pub(super) struct PendingRequest {
-    /// The id that the shard sees.
-    pub(super) id: u64,
-    pub(super) shard: ShardId,
-    pub(super) waiter: Waiter,
-    pub(super) hops: u8,
-    pub(super) is_query: bool,
-    pub(super) is_essential: bool,
-    /// The copy that is sent again if the shard fails, and its memory.
-    pub(super) copy: Option<(Box<Request>, usize)>,
-}
-
-impl PendingRequest {
-    /// Returns the approximate memory of the copy in bytes.
-    #[inline]
-    pub(super) fn copy_bytes(&self) -> usize {
-        self.copy.as_ref().map_or(0, |(_, bytes)| *bytes)
-    }
-}
 
 /// A request that was split, and the replies to its parts.
 #[derive(Debug)]
@@ -124,21 +43,6 @@ pub(super) struct SplitRequest {
     pub(super) timer: Option<Instant>,
     /// The memory that is charged for it.
     pub(super) bytes: usize,
-}
-
-/// The reason why new requests of a connection wait.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HoldReason {
-    /// The connection's home is not known yet.
-    Login,
-    /// Earlier requests may still come back from the home, or are needed there first.
-    Barrier,
-    /// Earlier requests may still come back from this shard, which a partition has left.
-    Move(ShardId),
-    /// The receivers of a new direct route have yet to join it.
-    Route,
-    /// Earlier messages of the session are on their way between the home and a partition.
-    Relay,
 }
 
 /// The kind of a connection.
@@ -195,13 +99,7 @@ pub(super) struct Connection {
     /// The requests in flight, by ascending id.
     pub(super) pending: VecDeque<PendingRequest>,
     pub(super) gathers: BTreeMap<u64, Box<SplitRequest>>,
-    pub(super) hold: Option<HoldReason>,
-    pub(super) held: VecDeque<OutgoingRequest>,
-    /// The number of requests that have moved and wait to be sent again. New ones wait behind them.
-    pub(super) retries: usize,
-    /// The number of shards from which earlier writes may still come back after a move.
-    pub(super) move_barriers: usize,
-    pub(super) returned: VecDeque<Returned>,
+    pub(super) backlog: Backlog,
     /// The version of the placements from which on requests have gone to the home for lack of one.
     pub(super) unplaced_since: Option<u64>,
     /// The home has been unavailable since a time at which it had no write of the connection.
@@ -230,11 +128,7 @@ impl Connection {
             shards: UsedShards::default(),
             pending: VecDeque::new(),
             gathers: BTreeMap::new(),
-            hold: None,
-            held: VecDeque::new(),
-            retries: 0,
-            move_barriers: 0,
-            returned: VecDeque::new(),
+            backlog: Backlog::default(),
             unplaced_since: None,
             is_home_drained: true,
             subscriptions: Subscriptions::default(),
@@ -324,12 +218,6 @@ impl Connection {
     pub(super) fn pass_barrier(&mut self) {
         self.unplaced_since = None;
         self.subscriptions.unconfirmed = VecDeque::new();
-    }
-
-    /// Returns `true` if new requests must wait.
-    #[inline]
-    pub(super) fn is_held(&self) -> bool {
-        self.hold.is_some() || self.retries > 0 || self.move_barriers > 0
     }
 
     #[inline]

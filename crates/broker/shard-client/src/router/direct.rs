@@ -144,7 +144,7 @@ impl ShardRouter {
     pub(super) fn leave_direct_routes(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         let was_held = self.close_route(cx, conn);
         if was_held {
-            self.release_held(cx, conn);
+            self.release_backlog(cx, conn);
         }
         self.leave_incoming(cx, conn);
     }

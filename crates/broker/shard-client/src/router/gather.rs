@@ -16,8 +16,9 @@ use broker_api::{
 };
 
 use super::ShardRouter;
-use super::connection::{CLOSING_BARRIER_ID, OutgoingRequest, SplitRequest, Waiter};
+use super::connection::{CLOSING_BARRIER_ID, SplitRequest};
 use super::path::Context;
+use super::request::{OutgoingRequest, Waiter};
 use crate::split::{self, Merge, Parts};
 use crate::worker::Output;
 
@@ -415,7 +416,7 @@ impl ShardRouter {
     /// moved on from a shard after the part for that shard was sent.
     fn finish_barrier(&mut self, cx: &mut Context<'_>, conn: ConnId, id: RequestId, attempts: u8) {
         let Some(connection) = self.connections.get_known(conn) else { return };
-        if connection.retries > 0 || connection.move_barriers > 0 {
+        if connection.backlog.awaits_returned() {
             // As a new request, the barrier is held until the moved ones have been sent again.
             self.submit(cx, conn, OutgoingRequest::new(Some(id), ShardRequest::Barrier.into()));
         } else if connection.shards.has_unflushed() && attempts < ATTEMPTS_MAX {

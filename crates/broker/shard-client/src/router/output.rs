@@ -12,12 +12,11 @@ use broker_api::{
 };
 
 use super::ShardRouter;
-use super::connection::{
-    Connection, ConnectionKind, HoldReason, Identity, OutgoingRequest, PendingRequest, Returned,
-    Status, Waiter,
-};
+use super::backlog::Hold;
+use super::connection::{Connection, ConnectionKind, Identity, Status};
+use super::order::HOPS_MAX;
 use super::path::{Context, Event, QueuedEvent};
-use super::send::HOPS_MAX;
+use super::request::{OutgoingRequest, PendingRequest, Waiter};
 use crate::destination::can_be_split;
 use crate::worker::Output;
 
@@ -178,15 +177,16 @@ impl ShardRouter {
             // The remaining requests are the router's own.
             Waiter::Adopt if matches!(reply, Reply::Done) => {}
             Waiter::Adopt => self.on_adoption_failed(cx, shard, conn, &reply),
-            Waiter::Hold(HoldReason::Relay) => self.on_stage_reply(cx, shard, conn, &reply),
-            Waiter::Hold(hold) => self.end_hold(cx, conn, hold),
-            Waiter::Move => {
-                if let Some(connection) = self.connections.get_mut(conn) {
-                    debug_assert!(connection.move_barriers > 0, "each move barrier is counted");
-                    connection.move_barriers -= 1;
-                }
-                self.release_returned(cx, conn);
-            }
+            Waiter::Login => self.on_login_reply(cx, conn),
+            Waiter::Barrier => self.on_barrier_reply(cx, conn),
+            Waiter::Stage => self.on_stage_reply(cx, shard, conn, &reply),
+        }
+    }
+
+    /// Closes a connection whose login is still unknown. A kernel describes it before it replies.
+    fn on_login_reply(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+        if self.connections.get_known(conn).is_some_and(|connection| connection.login().is_none()) {
+            self.close(cx, conn);
         }
     }
 
@@ -302,11 +302,7 @@ impl ShardRouter {
             }
             ShardNotice::LoginRefused(label) => cx.worker.on_login(conn, label),
             ShardNotice::Direct(notice) => self.on_direct_notice(cx, conn, notice),
-            ShardNotice::PartitionMoved => {
-                // Handle the move in order with the requests that were returned for rerouting.
-                connection.returned.push_back(Returned::Move);
-                self.release_returned(cx, conn);
-            }
+            ShardNotice::PartitionMoved => self.on_partition_moved(cx, conn),
             // The gateway takes these notices, unless the connection ends with its leader anyway.
             ShardNotice::Carried(_) | ShardNotice::UnsentRetained(_) => {}
             // These concern only the router's own connections: shard channels and watchers.
@@ -331,9 +327,6 @@ impl ShardRouter {
         let has_new_tenant = connection.login().is_some_and(|old| old.tenant != login.tenant);
 
         connection.identity = Identity::Known(login);
-        if connection.hold == Some(HoldReason::Login) {
-            connection.hold = None;
-        }
         // Each shard must learn the new identity of the publisher before the next publish.
         connection.shards.forget_introductions();
 
@@ -357,7 +350,7 @@ impl ShardRouter {
         }
 
         self.leave_direct_routes(cx, conn);
-        self.release_held(cx, conn);
+        self.end_hold(cx, conn, Hold::Login);
     }
 
     /// Handles the loss of a shard's leader for a connection that the gateway will restore on the
@@ -401,8 +394,7 @@ impl ShardRouter {
 
         connection.take_pending_if(|pending| {
             let waiter = &pending.waiter;
-            let is_barrier =
-                matches!(waiter, Waiter::Hold(HoldReason::Barrier | HoldReason::Move(_)));
+            let is_barrier = matches!(waiter, Waiter::Barrier);
             let can_use_any_shard = matches!(waiter, Waiter::Any(..));
             let is_optional_part =
                 matches!(waiter, Waiter::Part(number, _) if answerable_splits.contains(number));
@@ -584,8 +576,9 @@ impl ShardRouter {
             | Waiter::Repeated(_)
             | Waiter::Part(..)
             | Waiter::Any(..)
-            | Waiter::Move
-            | Waiter::Hold(_) => Reply::Error(RequestError::ShardUnavailable),
+            | Waiter::Login
+            | Waiter::Barrier
+            | Waiter::Stage => Reply::Error(RequestError::ShardUnavailable),
         };
         self.complete(cx, shard, conn, waiter, reply);
     }

@@ -9,8 +9,8 @@ use broker_api::{ConnId, Delivery, LoggedClient, Notice, Now, Reply, Request, Re
 use hashbrown::HashMap;
 use security::RateLimit;
 
-use super::connection::OutgoingRequest;
 use super::direct::Delayed;
+use super::request::OutgoingRequest;
 use super::used_shards::RepeatedBy;
 use crate::client::{Client, ConnectionDetails};
 use crate::gateway::Gateway;

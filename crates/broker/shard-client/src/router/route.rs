@@ -18,8 +18,10 @@ use broker_api::{
 use model::record::Address;
 
 use super::ShardRouter;
-use super::connection::{Connection, ConnectionKind, HoldReason, OutgoingRequest, Waiter};
+use super::backlog::Hold;
+use super::connection::{Connection, ConnectionKind};
 use super::path::{Context, ShardPaths};
+use super::request::{OutgoingRequest, Waiter};
 use super::used_shards::UsedShard;
 use crate::destination::{copy_for_any, is_report};
 use crate::placements::KnownPlacement;
@@ -95,42 +97,8 @@ fn is_monitoring_sent(connection: &Connection, paths: &ShardPaths, request: &Req
 }
 
 impl ShardRouter {
-    /// Routes a new request, or keeps it behind the connection's held requests.
-    #[inline]
-    pub(super) fn submit(
-        &mut self,
-        cx: &mut Context<'_>,
-        conn: ConnId,
-        mut outgoing: OutgoingRequest,
-    ) {
-        // The requests of a connection that was refused or removed are dropped.
-        let Some(connection) = self.connections.get(conn) else { return };
-        if connection.is_held() || !connection.held.is_empty() {
-            self.charge_waiting(cx, conn, &mut outgoing);
-            if let Some(connection) = self.connections.get_mut(conn) {
-                connection.held.push_back(outgoing);
-            }
-        } else {
-            self.route(cx, conn, outgoing);
-        }
-    }
-
-    /// Routes the held requests, until one has to wait again.
-    pub(super) fn release_held(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        while let Some(connection) = self.connections.get_mut(conn)
-            && !connection.is_held()
-        {
-            let Some(mut outgoing) = connection.held.pop_front() else {
-                connection.held.shrink_to_fit();
-                return;
-            };
-            self.uncharge_waiting(cx, conn, &mut outgoing);
-            self.route(cx, conn, outgoing);
-        }
-    }
-
     /// Returns `true` if a shard, or its next leader, can still return a write of a connection.
-    pub(super) fn can_return(&self, shard: ShardId, connection: &Connection) -> bool {
+    fn can_return(&self, shard: ShardId, connection: &Connection) -> bool {
         let is_drained = shard == connection.home()
             && connection.is_home_drained
             && !self.paths.is_available(shard);
@@ -276,7 +244,8 @@ impl ShardRouter {
                         &outgoing.request,
                     );
                 if can_overtake && self.can_home_return(conn) {
-                    self.hold(cx, conn, HoldReason::Barrier, outgoing);
+                    self.hold(cx, conn, Hold::HomeBarrier, outgoing);
+                    self.send_barrier(cx, home, conn);
                 } else {
                     self.send(cx, shard, conn, outgoing);
                 }
@@ -285,7 +254,8 @@ impl ShardRouter {
             // it cannot overtake the writes that were sent there.
             Route::AfterMove(former) => {
                 record_move_barrier(connection, former, current_version);
-                self.hold(cx, conn, HoldReason::Move(former), outgoing);
+                self.hold(cx, conn, Hold::MoveBarriers(1), outgoing);
+                self.send_barrier(cx, former, conn);
             }
             Route::Unplaced => {
                 // A later request that uses a newer placement must wait for this one.
@@ -305,7 +275,13 @@ impl ShardRouter {
             // The home is down, so the request succeeds without being sent.
             Route::Monitoring => self.complete(cx, home, conn, outgoing.waiter, Reply::Done),
             Route::Several => self.route_to_several(cx, conn, outgoing),
-            Route::AwaitsLogin => self.hold(cx, conn, HoldReason::Login, outgoing),
+            Route::AwaitsLogin => {
+                let entry = connection.entry;
+                self.hold(cx, conn, Hold::Login, outgoing);
+                let query =
+                    OutgoingRequest::for_waiter(Waiter::Login, ShardRequest::DescribeLogin.into());
+                self.send(cx, entry, conn, OutgoingRequest { is_essential: true, ..query });
+            }
         }
     }
 
@@ -314,59 +290,6 @@ impl ShardRouter {
         self.connections
             .get(conn)
             .is_some_and(|connection| self.can_return(connection.home(), connection))
-    }
-
-    /// Makes a request, and the later ones, wait.
-    pub(super) fn hold_first(
-        &mut self,
-        cx: &mut Context<'_>,
-        conn: ConnId,
-        hold: HoldReason,
-        mut outgoing: OutgoingRequest,
-    ) {
-        self.charge_waiting(cx, conn, &mut outgoing);
-        if let Some(connection) = self.connections.get_mut(conn) {
-            connection.held.push_front(outgoing);
-            connection.hold = Some(hold);
-        }
-    }
-
-    /// Makes a request, and the later ones, wait for a barrier or for the login.
-    fn hold(
-        &mut self,
-        cx: &mut Context<'_>,
-        conn: ConnId,
-        hold: HoldReason,
-        outgoing: OutgoingRequest,
-    ) {
-        self.hold_first(cx, conn, hold, outgoing);
-
-        let Some(connection) = self.connections.get_known(conn) else { return };
-        let (shard, request) = match hold {
-            HoldReason::Login => (connection.entry, ShardRequest::DescribeLogin),
-            HoldReason::Move(former) => (former, ShardRequest::Barrier),
-            HoldReason::Barrier | HoldReason::Route | HoldReason::Relay => {
-                (connection.home(), ShardRequest::Barrier)
-            }
-        };
-        let mut awaited = OutgoingRequest::for_waiter(Waiter::Hold(hold), request.into());
-        awaited.is_essential = hold == HoldReason::Login;
-        self.send(cx, shard, conn, awaited);
-    }
-
-    /// Continues after the reply that the held requests have waited for.
-    pub(super) fn end_hold(&mut self, cx: &mut Context<'_>, conn: ConnId, hold: HoldReason) {
-        // The held requests of a removed connection have ended with it.
-        let Some(connection) = self.connections.get_mut(conn) else { return };
-        match connection.hold.take_if(|current| *current == hold) {
-            Some(HoldReason::Barrier) => connection.pass_barrier(),
-            Some(HoldReason::Route | HoldReason::Move(_) | HoldReason::Relay) => {}
-            // The kernel has not described the login.
-            Some(HoldReason::Login) => return self.close(cx, conn),
-            // The requests were released in another way.
-            None => return,
-        }
-        self.release_held(cx, conn);
     }
 
     /// Sends a request to the home if it is available, and otherwise to another shard.

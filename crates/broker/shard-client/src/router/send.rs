@@ -1,11 +1,10 @@
 //! Sends requests to a shard: attaches their connection, and keeps them while the shard cannot take
 //! them.
 //!
-//! A request has moved if a shard has returned it because its partition is elsewhere, and `hops`
-//! counts these moves. A request is essential if its connection must close when it cannot be sent.
-//! The glossary in `ARCHITECTURE.md` has the other terms.
+//! A request is essential if its connection must close when it cannot be sent. The glossary in
+//! `ARCHITECTURE.md` has the other terms.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use broker_api::{
     ConnId, Login, Notice, ReadRequest, Reply, Request, RequestError, RequestId, ShardId,
@@ -13,13 +12,13 @@ use broker_api::{
 };
 
 use super::ShardRouter;
-use super::connection::{
-    Connection, ConnectionKind, HoldReason, Identity, OutgoingRequest, PendingRequest, Returned,
-    Status, Waiter,
-};
+use super::backlog::{Entry, Hold};
+use super::connection::{Connection, ConnectionKind, Identity, Status};
+use super::order::HOPS_MAX;
 use super::path::{Context, Event, QueuedEvent, WaitingRequest};
+use super::request::{OutgoingRequest, PendingRequest, Waiter};
 use super::used_shards::RepeatedBy;
-use crate::destination::{can_be_split, is_query, request_bytes};
+use crate::destination::{is_query, request_bytes};
 use crate::resume::{is_unacknowledged, repeatable_copy};
 use crate::worker::Output;
 
@@ -41,22 +40,6 @@ const SUSPEND_BYTES: usize = 256 << 10;
 /// The number of waiting requests, and of detached connections, that one poll handles per shard.
 const PER_POLL: usize = 1024;
 
-/// The number of moves after which a request is delayed, that delay, and the number of moves after
-/// which it fails. The shards of a new stream can disagree for a moment.
-const PROMPT_HOPS: u8 = 2;
-const RETRY_DELAY: Duration = Duration::from_millis(20);
-pub(super) const HOPS_MAX: u8 = 100;
-
-/// A request that has moved and is sent again after a delay.
-#[derive(Debug)]
-pub(super) struct DelayedRetry {
-    pub(super) at: Instant,
-    conn: ConnId,
-    /// The shard, or `None` if the request is routed again.
-    shard: Option<ShardId>,
-    outgoing: OutgoingRequest,
-}
-
 /// Returns the copy of a request that the router sends again if `shard` fails, and its memory.
 #[inline]
 fn copy_for_failover(
@@ -75,10 +58,7 @@ fn copy_for_failover(
         && (connection.routing.publishes_directly || has_session);
     let can_wait = matches!(
         waiter,
-        Waiter::Session(_)
-            | Waiter::Repeated(_)
-            | Waiter::Move
-            | Waiter::Hold(HoldReason::Relay | HoldReason::Barrier | HoldReason::Move(_))
+        Waiter::Session(_) | Waiter::Repeated(_) | Waiter::Barrier | Waiter::Stage
     );
     if is_repeated_by_router && can_wait { repeatable_copy(request, has_session) } else { None }
 }
@@ -100,8 +80,7 @@ impl ShardRouter {
         used.is_unflushed |= needs_later_barrier(&outgoing);
 
         let Some(path) = self.paths.get(shard) else {
-            // Try again later, because this node has yet to learn of the shard.
-            return self.delay(cx, conn, Some(shard), outgoing);
+            return self.await_unknown_shard(cx, shard, conn, outgoing);
         };
 
         // Keep the order: a request never passes an earlier one of its connection in the queue.
@@ -267,7 +246,7 @@ impl ShardRouter {
     /// Fails a request that could not be sent, with `ShardUnavailable`. If the request is
     /// essential (its connection cannot continue without it), closes the connection instead. A
     /// proxy, which only stands for a client that its home serves directly, stays open.
-    fn reject(
+    pub(super) fn reject(
         &mut self,
         cx: &mut Context<'_>,
         shard: ShardId,
@@ -353,126 +332,6 @@ impl ShardRouter {
         self.poll_again_at(since + CONGESTION_INTERVAL);
     }
 
-    /// Sends a request again that the shard `from` has returned. `to` is the shard that it has
-    /// named instead, or `None` if the home must decide.
-    pub(super) fn on_moved(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: ShardId,
-        conn: ConnId,
-        to: Option<ShardId>,
-        mut outgoing: OutgoingRequest,
-    ) {
-        self.stats.moved += 1;
-        if self.is_publish_that_bypassed_home(from, conn, &outgoing.request) {
-            // A session has sent this message straight to its partition. It must now go through the
-            // home, in order with the session's other messages.
-            return self.hold_returned(cx, conn, outgoing);
-        }
-
-        let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        // A shard that names the next shard has already authorized the request.
-        outgoing.is_authorized = to.is_some();
-        if to.is_none() && broker::is_routed_write(&outgoing.request) {
-            // Record that the home has a write again, so that later barriers wait for the home.
-            connection.is_home_drained = false;
-        }
-        if can_be_split(&outgoing.request) {
-            // Route it anew after a delay, because its partitions can now be on several shards.
-            return self.delay(cx, conn, None, outgoing);
-        }
-
-        let home = connection.home();
-        let shard = to.unwrap_or(home);
-        if from != home {
-            outgoing.hops += 1;
-            return self.send_again(cx, shard, conn, outgoing);
-        }
-
-        // The home routinely redirects new requests. That counts as no hop, which spares
-        // `transmit` from tracking them all.
-        if outgoing.hops > 0 {
-            outgoing.hops += 1;
-        }
-        if connection.move_barriers == 0 {
-            return self.send_again(cx, shard, conn, outgoing);
-        }
-
-        // Keep the request until the barriers of a partition's move have replied, because an
-        // earlier write can still come back from the former shard and must be sent first.
-        self.charge_waiting(cx, conn, &mut outgoing);
-        if let Some(connection) = self.connections.get_mut(conn) {
-            connection.returned.push_back(Returned::Request(shard, Box::new(outgoing)));
-        }
-    }
-
-    /// Sends a request behind the connection's delayed ones.
-    pub(super) fn send_again(
-        &mut self,
-        cx: &mut Context<'_>,
-        shard: ShardId,
-        conn: ConnId,
-        mut outgoing: OutgoingRequest,
-    ) {
-        let has_delayed =
-            self.connections.get(conn).is_some_and(|connection| connection.retries > 0);
-        if has_delayed || outgoing.hops > PROMPT_HOPS {
-            // Take one hop off, because `delay` adds one.
-            outgoing.hops = outgoing.hops.saturating_sub(1);
-            return self.delay(cx, conn, Some(shard), outgoing);
-        }
-        self.send(cx, shard, conn, outgoing);
-    }
-
-    /// Sends a request after [`RETRY_DELAY`], or fails it if it has moved too often. Without a
-    /// `shard`, it is routed again then.
-    fn delay(
-        &mut self,
-        cx: &mut Context<'_>,
-        conn: ConnId,
-        shard: Option<ShardId>,
-        mut outgoing: OutgoingRequest,
-    ) {
-        if outgoing.hops >= HOPS_MAX {
-            return self.reject(cx, shard.unwrap_or_default(), conn, outgoing);
-        }
-
-        outgoing.hops += 1;
-        self.charge_waiting(cx, conn, &mut outgoing);
-        if let Some(connection) = self.connections.get_mut(conn) {
-            connection.retries += 1;
-        }
-        self.retries.push_back(DelayedRetry {
-            at: cx.now.instant + RETRY_DELAY,
-            conn,
-            shard,
-            outgoing,
-        });
-    }
-
-    /// Sends the delayed requests that are due.
-    pub(super) fn run_retries(&mut self, cx: &mut Context<'_>) {
-        let now = cx.now.instant;
-        while let Some(retry) = self.retries.pop_front_if(|retry| retry.at <= now) {
-            let DelayedRetry { conn, shard, mut outgoing, .. } = retry;
-            self.uncharge_waiting(cx, conn, &mut outgoing);
-            let Some(connection) = self.connections.get_mut(conn) else {
-                // The connection has closed. A message that its client will not repeat is lost.
-                if is_unacknowledged(&outgoing.request) {
-                    self.reject(cx, shard.unwrap_or_default(), conn, outgoing);
-                }
-                continue;
-            };
-
-            connection.retries -= 1;
-            match shard {
-                Some(shard) => self.send(cx, shard, conn, outgoing),
-                None => self.route(cx, conn, outgoing),
-            }
-            self.release_held(cx, conn);
-        }
-    }
-
     /// Charges a request that begins to wait.
     pub(super) fn charge_waiting(
         &mut self,
@@ -482,7 +341,7 @@ impl ShardRouter {
     ) {
         outgoing.bytes = request_bytes(&outgoing.request);
         self.waiting_bytes += outgoing.bytes;
-        if let Some(connection) = self.connections.get_mut(conn) {
+        if let Some(connection) = self.connections.get_known_mut(conn) {
             connection.waiting_bytes += outgoing.bytes;
         }
         self.update_suspension(cx, conn);
@@ -498,7 +357,7 @@ impl ShardRouter {
         let bytes = std::mem::take(&mut outgoing.bytes);
         debug_assert!(self.waiting_bytes >= bytes, "a waiting request is charged");
         self.waiting_bytes -= bytes;
-        if let Some(connection) = self.connections.get_mut(conn) {
+        if let Some(connection) = self.connections.get_known_mut(conn) {
             connection.waiting_bytes -= bytes;
         }
         self.update_suspension(cx, conn);
@@ -522,7 +381,7 @@ impl ShardRouter {
 
     /// Suspends a connection while one of its shards does, or while too many of its requests wait.
     pub(super) fn update_suspension(&mut self, cx: &mut Context<'_>, conn: ConnId) {
-        // A delayed request or a blocked route can outlive its connection.
+        // A blocked route can outlive its connection.
         let Some(connection) = self.connections.get_mut(conn) else { return };
         let is_suspended = connection.waiting_bytes >= SUSPEND_BYTES
             || connection.live_run.is_blocked
@@ -660,7 +519,6 @@ impl ShardRouter {
     /// They cannot wait, because the worker may give the connection's id to a new connection.
     pub(super) fn remove(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         self.stop_awaiting(conn);
-        self.flush_returned(cx, conn);
         self.flush_last_requests(cx, conn);
         self.remove_direct_state(cx, conn);
         // Flush again, because closing a direct route can have queued another request.
@@ -668,7 +526,7 @@ impl ShardRouter {
 
         // The connection can have been refused, and then it was never registered.
         let Some(mut connection) = self.connections.remove(conn) else { return };
-        self.waiting_bytes -= connection.held.iter().map(|held| held.bytes).sum::<usize>();
+        debug_assert_eq!(connection.waiting_bytes, 0, "no request outlives its connection");
         self.state_bytes -=
             connection.pending.iter().map(PendingRequest::copy_bytes).sum::<usize>();
         self.state_bytes -= connection.session.as_ref().map_or(0, |session| session.memory());
@@ -689,23 +547,22 @@ impl ShardRouter {
         while let Some(connection) = self.connections.get_mut(conn)
             && connection.waiting_bytes > 0
         {
-            // Unsent requests wait in two places: the older ones in the queues of their shards, and
-            // the newer ones in `held`. Routing a held request can put it into a shard's queue, so
-            // empty those before each one.
+            // The requests in the queues of the shards are older than those in the backlog. Sending
+            // one of the latter can put it into a queue, so empty the queues before each one.
             for index in 0..self.paths.len() {
                 self.flush_path_of(cx, index, conn);
             }
-            let Some(connection) = self.connections.get_known_mut(conn) else { return };
-            // Any other waiting requests are delayed retries, which end when they are due.
-            let Some(mut outgoing) = connection.held.pop_front() else { return };
-            // A closed connection cannot wait for a barrier, so treat the barrier as passed.
-            connection.pass_barrier();
 
-            if connection.login().is_some() {
-                self.uncharge_waiting(cx, conn, &mut outgoing);
-                self.route(cx, conn, outgoing);
-            } else {
-                self.transmit_without_login(cx, conn, outgoing);
+            let Some(connection) = self.connections.get_known_mut(conn) else { return };
+            // A closed connection cannot wait for a barrier, so treat the barrier as passed.
+            connection.backlog.set_hold(Some(Hold::Removal));
+            connection.pass_barrier();
+            let has_login = connection.login().is_some();
+            match connection.backlog.pop() {
+                Some(Entry::Request(held)) if has_login => self.send_held(cx, conn, held),
+                Some(Entry::Request(held)) => self.transmit_without_login(cx, conn, held.outgoing),
+                Some(Entry::Move) => {}
+                None => return,
             }
         }
     }

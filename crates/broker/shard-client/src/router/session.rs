@@ -8,7 +8,7 @@
 //!                  Stored on each shard, then Delivered at home
 //! ```
 //!
-//! The connection's requests are held during these stages, with `HoldReason::Relay`. A pause
+//! The connection's requests are held during these stages, with [`Hold::Relay`]. A pause
 //! follows each return to the home, so a client that mixes both kinds of messages rarely waits.
 //!
 //! The home forwards the messages that it gets to their partitions. A bypass sends them around the
@@ -25,10 +25,10 @@ use model::record::{Address, DeliveryGuarantee};
 use model::system_subjects::is_birth;
 
 use super::ShardRouter;
-use super::connection::{
-    CLOSING_BARRIER_ID, Connection, ConnectionKind, HoldReason, OutgoingRequest, Status, Waiter,
-};
+use super::backlog::Hold;
+use super::connection::{CLOSING_BARRIER_ID, Connection, ConnectionKind, Status};
 use super::path::{Context, ShardPaths};
+use super::request::{OutgoingRequest, Waiter};
 use super::used_shards::UsedShard;
 use crate::placements::Placements;
 use crate::worker::WorkerSink;
@@ -45,7 +45,7 @@ const CLOSING_MAX: Duration = Duration::from_secs(5);
 const REMOVED_PER_POLL: usize = 256;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Partition {
+pub(super) struct Partition {
     shard: ShardId,
     stream: [u8; 16],
     number: u32,
@@ -58,12 +58,14 @@ impl From<Partition> for PartitionRef {
 }
 
 /// The [`PublishStage`] that a connection waits for.
-#[derive(Clone, Copy, Debug)]
-enum AwaitedStage {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum AwaitedStage {
     Forwarded(Partition),
     /// This number of shards has yet to reply.
     Stored(usize),
     Delivered,
+    /// A stage was not reached, so the connection only waits for its removal.
+    Failed,
 }
 
 /// The way that one request of a session takes.
@@ -93,9 +95,8 @@ pub(super) struct SessionPublisher {
     partitions: Vec<Partition>,
     /// The version of the placements with which the first of them was chosen.
     version: u64,
-    awaited: Option<AwaitedStage>,
-    /// The number of messages that shards have returned. They are the first of the held requests.
-    returned: usize,
+    /// A shard has returned a message that went around the home, so the bypass must end.
+    is_bypass_refused: bool,
     paused_until: Option<Instant>,
     pause: Duration,
 }
@@ -132,7 +133,8 @@ impl SessionPublisher {
         // the earlier messages of the subject can be in another partition.
         let placement_has_changed = self.bypasses_home() && placed.version > self.version;
         let is_paused = self.paused_until.is_some_and(|until| now < until);
-        if !is_plain || placement_has_changed || self.needs_home || is_paused {
+        let needs_home = self.needs_home || self.is_bypass_refused;
+        if !is_plain || placement_has_changed || needs_home || is_paused {
             return None;
         }
 
@@ -167,6 +169,16 @@ impl SessionPublisher {
         !self.partitions.is_empty()
     }
 
+    /// Returns `true` if a partition on this shard gets the session's messages directly.
+    pub(super) fn bypasses_home_to(&self, shard: ShardId) -> bool {
+        self.partitions.iter().any(|partition| partition.shard == shard)
+    }
+
+    /// Makes all messages pass the home, until it has delivered those that went around it.
+    pub(super) fn refuse_bypass(&mut self) {
+        self.is_bypass_refused = true;
+    }
+
     /// Returns `true` if this partition already gets the session's messages directly.
     #[inline]
     fn sends_directly_to(&self, partition: Partition) -> bool {
@@ -184,14 +196,6 @@ impl SessionPublisher {
     fn take_partitions(&mut self, total: &mut usize) -> Vec<Partition> {
         *total -= size_of_val(&self.partitions[..]);
         std::mem::take(&mut self.partitions)
-    }
-
-    /// Stops sending directly, and returns the stage to ask the home for: the delivery of the
-    /// messages that went around it. Subtracts the freed memory from `total`.
-    fn begin_delivered_stage(&mut self, total: &mut usize) -> PublishStage {
-        self.awaited = Some(AwaitedStage::Delivered);
-        let partitions = self.take_partitions(total).into_iter();
-        PublishStage::Delivered(partitions.map(PartitionRef::from).collect())
     }
 
     fn pause_bypass(&mut self, now: Instant) {
@@ -214,6 +218,12 @@ impl Connection {
         let client = self.session.as_ref()?.name.clone();
         let user = self.login()?.unverified_user.clone();
         Some(ShardRequest::IdentifyPublisher { client, user })
+    }
+
+    /// Returns `true` if the backlog waits for earlier messages of the session, or will do so next.
+    fn awaits_stage(&self) -> bool {
+        matches!(self.backlog.hold(), Some(Hold::Relay(_)))
+            || self.session.as_ref().is_some_and(|session| session.is_bypass_refused)
     }
 
     /// Records what a reply says about the publisher, and completes the reply of a partition's shard.
@@ -275,8 +285,7 @@ impl ShardRouter {
         let shard = match way {
             // The request must first wait for the messages that went around the home.
             RequestPath::ThroughHome if session.bypasses_home() => {
-                self.hold_first(cx, conn, HoldReason::Relay, outgoing);
-                self.return_home(cx, conn);
+                self.return_home(cx, conn, outgoing);
                 return None;
             }
             RequestPath::ThroughHome => {
@@ -295,8 +304,7 @@ impl ShardRouter {
                 }
                 if session.has_used_home || self.paths.is_available(home) {
                     // Hold the message until the home has forwarded all earlier ones.
-                    session.awaited = Some(AwaitedStage::Forwarded(partition));
-                    self.hold_first(cx, conn, HoldReason::Relay, outgoing);
+                    self.hold(cx, conn, Hold::Relay(AwaitedStage::Forwarded(partition)), outgoing);
                     self.await_stage(cx, home, conn, PublishStage::Forwarded(partition.into()));
                     return None;
                 }
@@ -317,13 +325,13 @@ impl ShardRouter {
         stage: PublishStage,
     ) {
         let request = ShardRequest::AwaitPublishes(stage).into();
-        let outgoing = OutgoingRequest::for_waiter(Waiter::Hold(HoldReason::Relay), request);
+        let outgoing = OutgoingRequest::for_waiter(Waiter::Stage, request);
         self.send(cx, shard, conn, OutgoingRequest { is_essential: true, ..outgoing });
     }
 
     /// Begins to send the messages through the home again. Holds the connection's requests, and
     /// asks the shards that got messages directly to reply once they have stored them.
-    fn return_home(&mut self, cx: &mut Context<'_>, conn: ConnId) {
+    fn return_home(&mut self, cx: &mut Context<'_>, conn: ConnId, outgoing: OutgoingRequest) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let Some(session) = &mut connection.session else {
             debug_assert!(false, "only the messages of a session go around the home");
@@ -338,54 +346,28 @@ impl ShardRouter {
             connection.shards.get(*shard).is_some_and(UsedShard::can_have_requests)
         });
 
-        connection.hold = Some(HoldReason::Relay);
+        self.hold(cx, conn, Hold::Relay(AwaitedStage::Stored(shards.len())), outgoing);
         if shards.is_empty() {
-            // No shard has to store anything, so continue with the next stage.
-            let stage = session.begin_delivered_stage(&mut self.state_bytes);
-            let home = connection.home();
-            self.await_stage(cx, home, conn, stage);
-            return;
+            self.await_delivery(cx, conn);
         }
-
-        session.awaited = Some(AwaitedStage::Stored(shards.len()));
         for shard in shards {
             self.await_stage(cx, shard, conn, PublishStage::Stored);
         }
     }
 
-    /// Returns `true` if a request that a shard has returned is a message that went around the home.
-    pub(super) fn is_publish_that_bypassed_home(
-        &self,
-        from: ShardId,
-        conn: ConnId,
-        request: &Request,
-    ) -> bool {
-        let session = self.connections.get(conn).and_then(|connection| connection.session.as_ref());
-        matches!(request, Request::Publish(_))
-            && session.is_some_and(|session| session.partitions.iter().any(|to| to.shard == from))
-    }
-
-    /// Sends a returned message through the home, behind those that its shard has stored.
-    pub(super) fn hold_returned(
-        &mut self,
-        cx: &mut Context<'_>,
-        conn: ConnId,
-        mut outgoing: OutgoingRequest,
-    ) {
-        self.charge_waiting(cx, conn, &mut outgoing);
+    /// Ends the bypass, and asks the home to reply once it has delivered the messages that took it.
+    fn await_delivery(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let Some(session) = &mut connection.session else {
-            debug_assert!(false, "a returned message belongs to a session");
+            debug_assert!(false, "only the messages of a session go around the home");
             return;
         };
+        let partitions = session.take_partitions(&mut self.state_bytes).into_iter();
+        let stage = PublishStage::Delivered(partitions.map(PartitionRef::from).collect());
 
-        // Keep the order: behind the messages that were returned earlier, ahead of the unsent
-        // requests.
-        connection.held.insert(session.returned.min(connection.held.len()), outgoing);
-        session.returned += 1;
-        if session.awaited.is_none() {
-            self.return_home(cx, conn);
-        }
+        connection.backlog.set_hold(Some(Hold::Relay(AwaitedStage::Delivered)));
+        let home = connection.home();
+        self.await_stage(cx, home, conn, stage);
     }
 
     /// Handles a shard's reply to [`ShardRequest::AwaitPublishes`], which says whether the
@@ -399,61 +381,47 @@ impl ShardRouter {
         reply: &Reply,
     ) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
-        let home = connection.home();
         let now = cx.now.instant;
-        let Some(session) = connection.session.as_deref_mut() else {
-            debug_assert!(false, "only a session awaits a stage");
+        let (Some(session), Some(Hold::Relay(awaited))) =
+            (connection.session.as_deref_mut(), connection.backlog.hold())
+        else {
+            debug_assert!(false, "a session's backlog waits for each reply about a stage");
             return;
         };
-        // Ignore the reply if the failure of another shard has already ended the stage.
-        let Some(awaited) = session.awaited.take() else { return };
 
         let is_reached = matches!(reply, Reply::Done);
         match awaited {
-            AwaitedStage::Forwarded(to) => {
-                // Give up direct sending if a shard has sent messages back meanwhile, because
-                // those must go through the home.
-                if session.returned > 0 {
-                    self.return_home(cx, conn);
-                    return;
-                }
-                if is_reached {
-                    session.add_direct_partition(to, &mut self.state_bytes);
-                } else {
-                    // Without the confirmation, keep sending through the home for a while.
-                    session.pause_bypass(now);
-                }
+            // Another shard has returned a message meanwhile, so no further bypass begins.
+            AwaitedStage::Forwarded(_) if session.is_bypass_refused => {}
+            AwaitedStage::Forwarded(to) if is_reached => {
+                session.add_direct_partition(to, &mut self.state_bytes);
             }
-            // Other shards have yet to reply.
-            AwaitedStage::Stored(missing) if is_reached && missing > 1 => {
-                session.awaited = Some(AwaitedStage::Stored(missing - 1));
-                return;
-            }
-            // The last shard has stored its messages. Now wait until the home has delivered them.
-            AwaitedStage::Stored(_) if is_reached => {
-                let stage = session.begin_delivered_stage(&mut self.state_bytes);
-                return self.await_stage(cx, home, conn, stage);
+            // Without the confirmation, keep sending through the home for a while.
+            AwaitedStage::Forwarded(_) => session.pause_bypass(now),
+            AwaitedStage::Stored(1) if is_reached => return self.await_delivery(cx, conn),
+            AwaitedStage::Stored(missing) if is_reached => {
+                let next_stage = AwaitedStage::Stored(missing - 1);
+                return connection.backlog.set_hold(Some(Hold::Relay(next_stage)));
             }
             // The return to the home is complete.
             AwaitedStage::Delivered if is_reached => {
-                session.returned = 0;
+                session.is_bypass_refused = false;
                 session.pause_bypass(now);
-                // Tell each shard again who the publisher is before its next publish there.
                 connection.shards.forget_introductions();
             }
             // The stage was not reached, so the order of the messages cannot be kept.
             AwaitedStage::Stored(_) | AwaitedStage::Delivered => {
-                self.close_after_failed_stage(cx, shard, conn, reply);
-                return;
+                connection.backlog.set_hold(Some(Hold::Relay(AwaitedStage::Failed)));
+                return self.close_after_failed_stage(cx, shard, conn, reply);
             }
+            AwaitedStage::Failed => return,
         }
+        self.end_hold(cx, conn, Hold::Relay(awaited));
 
-        let is_closed = connection.status == Status::Closed;
-        self.end_hold(cx, conn, HoldReason::Relay);
         // The next poll removes a closed connection, unless its requests await another stage.
-        if is_closed
-            && let Some(connection) = self.connections.get(conn)
-            && connection.hold != Some(HoldReason::Relay)
+        if let Some(connection) = self.connections.get_known(conn)
+            && connection.status == Status::Closed
+            && !connection.awaits_stage()
         {
             self.closing.insert((now, conn));
         }
@@ -489,10 +457,10 @@ impl ShardRouter {
         if connection.status == Status::Failed {
             return false;
         }
-        let Some(session) = &connection.session else {
+        if connection.session.is_none() {
             return self.keep_until_flushed(cx, conn);
-        };
-        let awaits_stage = session.awaited.is_some();
+        }
+        let awaits_stage = connection.awaits_stage();
         if awaits_stage {
             self.mark_closed(cx, conn);
         }
@@ -514,7 +482,7 @@ impl ShardRouter {
         let Some(connection) = self.connections.get_known(conn) else { return false };
         // One of the paths is that of shard 0. A write moves only between data shards.
         let has_several_data_shards = self.paths.len() > 2;
-        let is_flushed = !connection.shards.has_unflushed() && !connection.is_held();
+        let is_flushed = !connection.shards.has_unflushed() && connection.backlog.is_clear();
         if is_flushed
             || !has_several_data_shards
             || !connection.routing.works_without_home
@@ -574,18 +542,12 @@ impl ShardRouter {
         session.needs_home = true;
         session.take_partitions(&mut self.state_bytes);
 
-        if connection.hold == Some(HoldReason::Relay) {
-            connection.held.retain(|held| {
-                let is_repeated = matches!(
-                    (&held.request, &held.waiter),
-                    (Request::Publish(_), Waiter::Session(_))
-                );
-                if is_repeated {
-                    connection.waiting_bytes -= held.bytes;
-                    self.waiting_bytes -= held.bytes;
-                }
-                !is_repeated
+        if connection.awaits_stage() {
+            let bytes = connection.backlog.drop_requests(|held| {
+                matches!((&held.request, &held.waiter), (Request::Publish(_), Waiter::Session(_)))
             });
+            connection.waiting_bytes -= bytes;
+            self.waiting_bytes -= bytes;
         }
     }
 }

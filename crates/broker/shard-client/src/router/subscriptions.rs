@@ -14,8 +14,9 @@ use bytes::Bytes;
 use model::subject::Subject;
 
 use super::ShardRouter;
-use super::connection::{ConnectionKind, OutgoingRequest, Waiter};
+use super::connection::ConnectionKind;
 use super::path::Context;
+use super::request::{OutgoingRequest, Waiter};
 use crate::split::Merge;
 use crate::worker::Output;
 

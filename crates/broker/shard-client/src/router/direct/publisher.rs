@@ -25,8 +25,10 @@ use model::subject::Subject;
 
 use crate::peers::{Peer, PeerFrame};
 use crate::router::ShardRouter;
-use crate::router::connection::{ConnectionKind, HoldReason, OutgoingRequest, Waiter};
+use crate::router::backlog::Hold;
+use crate::router::connection::ConnectionKind;
 use crate::router::path::Context;
+use crate::router::request::{OutgoingRequest, Waiter};
 
 /// A connection is observed after this many live messages in a row, within this time. It asks for a
 /// route after as many again without a new subject.
@@ -311,7 +313,8 @@ impl ShardRouter {
             .paths
             .get(home)
             .is_some_and(|path| path.gateway.is_available() && path.gateway.epoch().is_none());
-        if !is_connected_to_leader || !connection.shards.is_attached(home) || connection.is_held() {
+        let is_held = connection.backlog.hold().is_some();
+        if !is_connected_to_leader || !connection.shards.is_attached(home) || is_held {
             publisher.begin_backoff(now);
             return Some(outgoing);
         }
@@ -327,7 +330,7 @@ impl ShardRouter {
         self.set_publisher_timer(conn, now + OPEN_TIMEOUT);
         self.stats.direct_routes_requested += 1;
 
-        self.hold_first(cx, conn, HoldReason::Route, outgoing);
+        self.hold(cx, conn, Hold::Route, outgoing);
         self.send_route_request(cx, conn, DirectRequest::Open(id, subjects));
         None
     }
@@ -396,7 +399,7 @@ impl ShardRouter {
         publisher.update_memory_charge(&mut self.direct.bytes);
         self.stats.direct_routes_opened += 1;
         self.set_publisher_timer(conn, cx.now.instant + REPORT_INTERVAL);
-        self.end_hold(cx, conn, HoldReason::Route);
+        self.end_hold(cx, conn, Hold::Route);
     }
 
     /// Sends a live message on the connection's route. If the route cannot carry it, closes the route
@@ -539,7 +542,7 @@ impl ShardRouter {
         if let Some(&conn) = self.direct.by_number.get(&number)
             && self.close_route(cx, conn)
         {
-            self.release_held(cx, conn);
+            self.release_backlog(cx, conn);
         }
     }
 
@@ -563,13 +566,8 @@ impl ShardRouter {
         publisher.update_memory_charge(&mut self.direct.bytes);
 
         self.direct.by_number.remove(&route.number);
-        let mut was_held = false;
-        if let Some(connection) = self.connections.get_mut(conn)
-            && connection.hold == Some(HoldReason::Route)
-        {
-            connection.hold = None;
-            was_held = true;
-        }
+        let connection = self.connections.get_mut(conn);
+        let was_held = connection.is_some_and(|it| it.backlog.end_hold(Hold::Route));
 
         for peer in distinct(&route.joined) {
             self.send_to_peer(cx, peer, PeerFrame::End(route.number));
@@ -634,7 +632,7 @@ impl ShardRouter {
         if self.direct.shard_conns.backlog(peer) > RESUME_BYTES {
             let was_held = self.close_route(cx, conn);
             if was_held {
-                self.release_held(cx, conn);
+                self.release_backlog(cx, conn);
             }
         }
 

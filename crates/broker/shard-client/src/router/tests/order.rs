@@ -148,3 +148,62 @@ fn wait_for_the_old_shard_ends_when_the_earlier_publish_fails() {
         assert_eq!(fixture.router.waiting_bytes, 0);
     }
 }
+
+#[test]
+fn returned_publishes_wait_for_the_hold_and_precede_the_unsent_ones() {
+    let mut fixture = Fixture::new();
+    fixture.request(None, publish("first"));
+    fixture.request(None, publish("second"));
+    let returned = fixture.sent(0);
+    fixture.place(&[1]);
+    fixture.request(None, publish("third"));
+    let (barrier, _) = fixture.only(0);
+
+    for (id, request) in returned {
+        fixture.reply(0, id, Reply::Moved(Some(ShardId(1)), request.into()));
+        fixture.request(None, publish("later"));
+    }
+    assert!(fixture.sent(1).is_empty());
+
+    fixture.reply(0, barrier, Reply::Done);
+    assert_eq!(values(&fixture.sent(1)), ["first", "second", "third", "later", "later"]);
+}
+
+#[test]
+fn publishes_for_an_unknown_shard_keep_their_order_until_it_is_added() {
+    let mut fixture = Fixture::new();
+    fixture.request(None, publish("first"));
+    fixture.request(None, publish("second"));
+    fixture.return_writes(0, SHARDS);
+    fixture.place(&[SHARDS]);
+    fixture.request(None, publish("third"));
+    (0..3).for_each(|_| fixture.advance(20));
+
+    let slot = KernelSlot::new(Arc::new(NoEvents), 1, ShardId(SHARDS));
+    fixture.router.add_shard(ShardId(SHARDS), slot.dispatcher(0));
+    fixture.shard_conns.push(ShardConnectionId(0));
+    fixture.shard_conn(SHARDS);
+    fixture.advance(20);
+    fixture.return_writes(0, SHARDS);
+
+    assert_eq!(values(&fixture.sent(SHARDS)), ["first", "second", "third"]);
+}
+
+#[test]
+fn publish_that_the_old_shard_returns_precedes_those_of_two_announced_moves() {
+    let mut fixture = Fixture::new();
+    for value in ["first", "second", "third"] {
+        fixture.request(None, publish(value));
+    }
+    for ((id, request), to) in fixture.sent(0).into_iter().zip([1, 2, 2]) {
+        fixture.send(0, &FromLeader::Notice(ShardNotice::PartitionMoved.into()));
+        fixture.reply(0, id, Reply::Moved(Some(ShardId(to)), request.into()));
+    }
+    fixture.return_writes(1, 2);
+
+    let mut sent = fixture.sent(2);
+    let (barrier, _) = sent.pop().unwrap();
+    assert_eq!(values(&sent), ["first", "second"]);
+    fixture.reply(2, barrier, Reply::Done);
+    assert_eq!(values(&fixture.sent(2)), ["third"]);
+}
