@@ -4,14 +4,15 @@
 //! [`Resumption`]. It records what the next leader must be told, holds the requests while there is
 //! none, and then yields the steps that restore each connection. It knows no protocol.
 //!
-//! - A *handover* is a planned change of the leader.
 //! - A *report* is the request that describes a client to the brokers.
 //! - The *last messages* of a connection are the unconfirmed publishes that it holds when its
 //!   session ends. They are still sent to the next leader.
 
 mod connection;
 mod intercept;
+mod queues;
 mod requests;
+mod saved;
 mod tags;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -22,7 +23,7 @@ use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use model::log_throttle::LogThrottle;
 
-use self::connection::{Failure, NumberedRequest, Phase, ResumableConnection};
+use self::connection::{Failure, NumberedRequest, Phase, ResumableConnection, Session, State};
 pub(crate) use self::requests::{is_unacknowledged, repeatable_copy};
 use self::requests::{is_unconfirmed, is_urgent};
 use crate::client::Client;
@@ -183,17 +184,17 @@ impl Resumption {
 
     fn insert(&mut self, conn: ConnId, connection: Box<ResumableConnection>) {
         self.bytes += connection.memory();
-        self.queued_bytes += connection.queued_bytes;
-        self.stats.interrupted += u64::from(connection.deadline.is_some());
+        self.queued_bytes += connection.held.bytes();
+        self.stats.interrupted += u64::from(connection.state.is_interrupted());
         self.connections.insert(conn, connection);
     }
 
     fn remove(&mut self, conn: ConnId) -> Option<Box<ResumableConnection>> {
         let connection = self.connections.remove(&conn)?;
         self.bytes -= connection.memory();
-        self.queued_bytes -= connection.queued_bytes;
-        self.restoring -= usize::from(connection.phase.is_restoring());
-        if let Some(deadline) = connection.deadline {
+        self.queued_bytes -= connection.held.bytes();
+        self.restoring -= usize::from(connection.state.is_in_handshake());
+        if let Some(deadline) = connection.state.deadline() {
             self.stats.interrupted -= 1;
             self.urgent.remove(&conn);
             self.waiting.remove(&(deadline, conn));
@@ -214,15 +215,15 @@ impl Resumption {
     ) -> Option<R> {
         let connection = self.connections.get_mut(&conn)?;
         let bytes = connection.memory();
-        let queued_bytes = connection.queued_bytes;
-        let was_interrupted = connection.deadline.is_some();
-        self.restoring -= usize::from(connection.phase.is_restoring());
+        let queued_bytes = connection.held.bytes();
+        let was_interrupted = connection.state.is_interrupted();
+        self.restoring -= usize::from(connection.state.is_in_handshake());
 
         let result = change(connection);
-        self.restoring += usize::from(connection.phase.is_restoring());
+        self.restoring += usize::from(connection.state.is_in_handshake());
         self.bytes = self.bytes - bytes + connection.memory();
-        self.queued_bytes = self.queued_bytes - queued_bytes + connection.queued_bytes;
-        self.stats.interrupted += u64::from(connection.deadline.is_some());
+        self.queued_bytes = self.queued_bytes - queued_bytes + connection.held.bytes();
+        self.stats.interrupted += u64::from(connection.state.is_interrupted());
         self.stats.interrupted -= u64::from(was_interrupted);
         Some(result)
     }
@@ -273,7 +274,8 @@ impl Resumption {
     /// if it cannot survive a failover.
     #[inline]
     pub(crate) fn is_lost(&self, conn: ConnId) -> Option<bool> {
-        Some(self.connections.get(&conn)?.generation.is_some_and(|own| own != self.generation))
+        let generation = self.connections.get(&conn)?.state.generation();
+        Some(generation.is_some_and(|own| own != self.generation))
     }
 
     pub(crate) fn holds_write(&self, conn: ConnId) -> bool {
@@ -284,36 +286,32 @@ impl Resumption {
     pub(crate) fn interrupt(&mut self, now: Now, conn: ConnId, worker: &mut dyn WorkerSink) {
         // Only resumable connections have an entry.
         let Some(connection) = self.connections.get_mut(&conn) else { return };
-        // A generation identifies the brokers that know the connection. Their loss is planned if
-        // they have completed a handover.
-        let lost_generation = connection.generation.take();
+        // The loss of the brokers is planned if they have completed a handover.
+        let lost_generation = connection.state.generation();
         let is_planned = lost_generation.is_some() && lost_generation == self.handed_over;
-        connection.is_suspended = false;
-        if connection.phase == Phase::Failed {
+        if let Some(flow_control) = connection.flow_control() {
+            flow_control.is_suspended = false;
+        }
+        if let State::Failed { generation } = &mut connection.state {
+            *generation = None;
             self.finish_failed(conn, worker);
             return;
         }
 
         // Inspect the requests first, because the interruption removes or rewrites them.
-        let is_closed = connection.is_closed;
+        let is_closed = connection.is_closed();
         let last_messages_in_flight = connection.last_messages_in_flight();
+        let deadline = connection.state.deadline().unwrap_or(now.instant + WAIT_MAX);
 
-        let interrupted = self.update(conn, |connection| -> Result<Instant, Failure> {
-            connection
-                .interrupt(is_planned, &mut |output| pass_on(conn, is_closed, output, worker))?;
-            Ok(*connection.deadline.get_or_insert(now.instant + WAIT_MAX))
+        let interrupted = self.update(conn, |connection| {
+            let output = &mut |output| pass_on(conn, is_closed, output, worker);
+            let result = connection.interrupt(is_planned, deadline, output);
+            result.inspect_err(|_| connection.state = State::Failed { generation: None })
         });
-        let deadline = match interrupted {
-            Some(Ok(deadline)) => deadline,
-            Some(Err(failure)) => {
-                self.fail(conn, failure, worker);
-                return;
-            }
-            None => {
-                debug_assert!(false, "the connection was found above");
-                return;
-            }
-        };
+        if let Some(Err(failure)) = interrupted {
+            self.fail(conn, failure, worker);
+            return;
+        }
 
         self.count_dropped(
             conn,
@@ -361,8 +359,8 @@ impl Resumption {
         // Only resumable connections have an entry.
         let Some(connection) = self.connections.get(&conn) else { return };
         let client = connection.logged_client(conn, worker);
-        let has_session = !connection.is_closed;
-        if let Some(deadline) = connection.deadline {
+        let has_session = !connection.is_closed();
+        if let State::Waiting { deadline } = connection.state {
             self.waiting.remove(&(deadline, conn));
         }
         let dropped = self.update(conn, ResumableConnection::fail).unwrap_or_default();
@@ -392,11 +390,11 @@ impl Resumption {
             debug_assert!(false, "the caller has just updated this connection");
             return;
         };
-        if !connection.is_closed {
+        if !connection.is_closed() {
             return;
         }
 
-        if connection.generation.is_some() {
+        if connection.state.generation().is_some() {
             // Brokers know the connection, so a step must disconnect it first.
             self.ready.push_back(conn);
         } else {
@@ -419,9 +417,9 @@ impl Resumption {
             if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
                 connection.tags.on_settle(settle);
             }
-            connection.has_reported |= is_report(&request);
+            connection.saved.has_reported |= is_report(&request);
 
-            if connection.phase == Phase::Active && !is_handover {
+            if connection.state.is_active() && !is_handover {
                 Disposition::Send(connection.send(id, request))
             } else {
                 Self::on_request_during_failover(connection, conn, (id, request), worker)
@@ -452,15 +450,15 @@ impl Resumption {
         // A report, which tells the brokers who the client is, need not be held: `has_reported`
         // makes the restoration ask the session to repeat it.
         if is_report(&request) {
-            let is_restored =
-                matches!(connection.phase, Phase::Active | Phase::Delayed | Phase::Releasing);
+            let is_restored = connection.state.is_active()
+                || matches!(connection.state.phase(), Some(Phase::Delayed | Phase::Releasing));
             return if is_restored {
                 Disposition::Send((id, request))
             } else {
                 Disposition::Discarded
             };
         }
-        if connection.phase == Phase::Failed {
+        if matches!(connection.state, State::Failed { .. }) {
             let is_lost = is_unconfirmed(&request, &connection.client.routing);
             return if is_lost { Disposition::MessageLost } else { Disposition::Discarded };
         }
@@ -472,7 +470,8 @@ impl Resumption {
             return Disposition::Answered;
         }
 
-        let becomes_urgent = connection.phase == Phase::Waiting && is_urgent(id, &request);
+        let becomes_urgent =
+            matches!(connection.state, State::Waiting { .. }) && is_urgent(id, &request);
         connection.hold(id, request);
         if becomes_urgent { Disposition::HeldUrgently } else { Disposition::Held }
     }
@@ -486,16 +485,21 @@ impl Resumption {
 
         // Above the total limit, a single held request stops a connection.
         let limit = if self.queued_bytes < ALL_QUEUED_BYTES_MAX { QUEUED_BYTES_MAX } else { 1 };
-        connection.is_full = connection.queued_bytes >= limit;
-        worker.suspend_requests(conn, connection.is_full || connection.is_suspended);
+        let is_full = connection.held.bytes() >= limit;
+        if let Some(flow_control) = connection.flow_control() {
+            flow_control.is_full = is_full;
+            worker.suspend_requests(conn, is_full || flow_control.is_suspended);
+        }
     }
 
     /// Records whether a client reads slowly. Returns `true` if the brokers must be told now.
     pub(crate) fn set_paused(&mut self, conn: ConnId, paused: bool) -> bool {
         // A connection that cannot be resumed has no state here.
         let Some(connection) = self.connections.get_mut(&conn) else { return true };
-        connection.is_paused = paused;
-        connection.phase == Phase::Active && connection.generation == Some(self.generation)
+        if let Some(flow_control) = connection.flow_control() {
+            flow_control.is_paused = paused;
+        }
+        connection.state == State::Active { generation: self.generation }
     }
 
     /// Removes a connection whose session has ended. If its last requests cannot be sent yet, it
@@ -510,35 +514,38 @@ impl Resumption {
     ) -> Departure {
         let Some(mut connection) = self.remove(conn) else { return Departure::After(Vec::new()) };
 
-        connection.label = worker.client(conn).label;
+        connection.session = Session::Closed(worker.client(conn).label);
 
-        // A connection that is being restored during a further handover is treated in the same way.
-        let is_handed_over = self.handover.is_some()
-            && connection.generation == Some(self.generation)
-            && connection.phase != Phase::Failed;
-        if connection.phase == Phase::Active || is_handed_over {
-            return self.close_active(now, conn, connection, worker);
-        }
-
-        // A connection without a deadline does not wait for a leader, so it disconnects at once.
-        let Some(deadline) = connection.deadline else { return Departure::After(Vec::new()) };
-        // `close` keeps only the requests that outlive the session.
-        let needs_next_leader = connection.close();
+        let (deadline, phase) = match connection.state {
+            State::Active { .. } => return self.close_active(now, conn, connection, worker),
+            // The current brokers cannot take its requests, just like those of an active connection.
+            State::Restoring { generation, .. }
+                if self.handover.is_some() && generation == self.generation =>
+            {
+                return self.close_active(now, conn, connection, worker);
+            }
+            State::Restoring { deadline, phase, .. } => (deadline, Some(phase)),
+            State::Waiting { deadline } => (deadline, None),
+            State::Failed { .. } => return Departure::After(Vec::new()),
+        };
+        let needs_next_leader = connection.keep_last_requests();
         if !needs_next_leader {
             return Departure::After(Vec::new());
         }
 
-        match connection.phase {
+        match phase {
             // No brokers have the session yet, so all held requests must wait.
-            Phase::Waiting
-            | Phase::LoggingIn { .. }
-            | Phase::SelectingTenant { .. }
-            | Phase::Reclaiming { is_sent: false } => {
+            None
+            | Some(
+                Phase::LoggingIn { .. }
+                | Phase::SelectingTenant { .. }
+                | Phase::Reclaiming { is_sent: false },
+            ) => {
                 self.wait_under_new_id(connection, deadline, worker);
                 Departure::After(Vec::new())
             }
             // The disconnect requeues the deliveries that were reclaimed, so settle them first.
-            Phase::Reclaiming { is_sent: true } | Phase::Attaching { is_sent: false } => {
+            Some(Phase::Reclaiming { is_sent: true } | Phase::Attaching { is_sent: false }) => {
                 let settlements = if connection.tags.has_carried {
                     connection.take_settlements()
                 } else {
@@ -548,13 +555,15 @@ impl Resumption {
                 Departure::After(settlements)
             }
             // The current brokers have been sent the session, so they can take its requests.
-            Phase::Attaching { is_sent: true }
-            | Phase::LimitingPrefetch(_)
-            | Phase::Subscribing(_)
-            | Phase::Delayed
-            | Phase::Releasing => {
+            Some(
+                Phase::Attaching { is_sent: true }
+                | Phase::LimitingPrefetch(_)
+                | Phase::Subscribing(_)
+                | Phase::Delayed
+                | Phase::Releasing,
+            ) => {
                 if !connection.holds_last_messages() {
-                    return Departure::After(connection.take_held().collect());
+                    return Departure::After(connection.held.take_all());
                 }
                 // Send the settlements now, while the restored consumers exist. Keep the last
                 // messages, because after a disconnect nobody would get the replies that report
@@ -563,7 +572,6 @@ impl Resumption {
                 self.wait_under_new_id(connection, deadline, worker);
                 Departure::After(settlements)
             }
-            Phase::Active | Phase::Failed => Departure::After(connection.take_held().collect()),
         }
     }
 
@@ -580,24 +588,24 @@ impl Resumption {
         worker: &mut dyn WorkerSink,
     ) -> Departure {
         let is_planned = true;
-        let holds_requests = connection.queued_bytes > 0;
+        let holds_requests = !connection.held.is_empty();
         // The next leader must learn that the owner of carried queue state has gone.
         let may_be_carried = self.handover.is_some() && connection.needs_handover();
-        // `close` discards the held requests that end with the session.
-        let needs_next_leader = (holds_requests && connection.close()) || may_be_carried;
-        let can_wait = needs_next_leader && connection.interrupt(is_planned, &mut |_| {}).is_ok();
+        let needs_next_leader =
+            (holds_requests && connection.keep_last_requests()) || may_be_carried;
+        let deadline = now.instant + WAIT_MAX;
+        let can_wait =
+            needs_next_leader && connection.interrupt(is_planned, deadline, &mut |_| {}).is_ok();
         if !can_wait {
-            return Departure::After(connection.take_held().collect());
+            return Departure::After(connection.held.take_all());
         }
 
         // The interruption has added the requests in flight to the held ones, so filter them again.
-        let still_needs_next_leader = connection.close() || may_be_carried;
+        let still_needs_next_leader = connection.keep_last_requests() || may_be_carried;
         if !still_needs_next_leader {
             return Departure::After(Vec::new());
         }
 
-        let deadline = now.instant + WAIT_MAX;
-        connection.deadline = Some(deadline);
         let new_conn = self.wait_under_new_id(connection, deadline, worker);
         self.renamed.insert(conn, new_conn);
         Departure::WithBrokers
@@ -611,9 +619,9 @@ impl Resumption {
         deadline: Instant,
         worker: &mut dyn WorkerSink,
     ) -> ConnId {
-        connection.phase = Phase::Waiting;
-        connection.generation = None;
-        connection.forget_sent();
+        connection.state = State::Waiting { deadline };
+        // The replies to its requests in flight would arrive under the old id.
+        connection.sent.take_all();
 
         let new_conn = worker.reserve();
         self.insert(new_conn, connection);
@@ -640,9 +648,9 @@ impl Resumption {
         self.unix_ms = now.unix_ms;
         while let Some((_, conn)) = self.delayed.pop_front_if(|(at, _)| *at <= now.instant) {
             if let Some(connection) = self.connections.get_mut(&conn)
-                && connection.phase == Phase::Delayed
+                && connection.state.phase() == Some(Phase::Delayed)
             {
-                connection.phase = Phase::Releasing;
+                connection.enter(Phase::Releasing);
                 self.ready.push_back(conn);
             }
         }
@@ -693,7 +701,7 @@ impl Resumption {
         // An entry of `ready` can be outdated. Check that first, because `next_request` advances
         // the phase.
         let was_restored_or_removed =
-            self.connections.get(&conn).is_none_or(|connection| connection.phase == Phase::Active);
+            self.connections.get(&conn).is_none_or(|connection| connection.state.is_active());
         // The connection stays at the front until it has no further request for now.
         let next = self.update(conn, ResumableConnection::next_request);
         if let Some(Ok(Some(request))) = next {
@@ -719,11 +727,13 @@ impl Resumption {
         };
         let connection = self.connections.get_mut(&conn)?;
         // An urgent connection can have failed meanwhile, and then no longer waits.
-        self.waiting.take(&(connection.deadline?, conn))?;
+        let State::Waiting { deadline } = connection.state else { return None };
+        let was_waiting = self.waiting.remove(&(deadline, conn));
+        debug_assert!(was_waiting, "each waiting connection has its deadline in the set");
 
         self.restoring += 1;
-        connection.generation = Some(self.generation);
-        connection.phase = Phase::LoggingIn { is_sent: false };
+        let phase = Phase::LoggingIn { is_sent: false };
+        connection.state = State::Restoring { generation: self.generation, deadline, phase };
         self.ready.push_back(conn);
         Some((conn, ResumeStep::Connect(connection.client.clone())))
     }
@@ -737,22 +747,22 @@ impl Resumption {
         worker: &mut dyn WorkerSink,
     ) -> Option<(ConnId, ResumeStep)> {
         let connection = self.connections.get(&conn)?;
-        let phase = connection.phase;
-        let is_paused = connection.is_paused;
+        let state = connection.state;
+        let is_paused = matches!(&connection.session, Session::Open(flow) if flow.is_paused);
         // A closed connection was kept only to send its last requests, so remove it now.
-        if connection.is_closed && matches!(phase, Phase::Active | Phase::Failed) {
+        if connection.is_closed() && !state.is_interrupted() {
             self.remove(conn);
             return Some((conn, ResumeStep::Disconnect));
         }
 
-        if phase == Phase::Delayed {
+        if state.phase() == Some(Phase::Delayed) {
             // Ask the session to repeat its report only now, after its subscriptions are restored,
             // so that restoring them causes no client events.
-            if connection.has_reported {
-                pass_on(conn, connection.is_closed, Output::Notice(Notice::ReportClient), worker);
+            if connection.saved.has_reported {
+                pass_on(conn, connection.is_closed(), Output::Notice(Notice::ReportClient), worker);
             }
             self.delayed.push_back((now.instant + RELEASE_DELAY, conn));
-        } else if phase == Phase::Active {
+        } else if state.is_active() {
             // The restoration is complete. If the deliveries were paused, tell the new brokers.
             self.stats.resumed += 1;
             self.update_suspension(conn, worker);
@@ -763,15 +773,15 @@ impl Resumption {
 
     /// Handles the reply to a request that [`Resumption::on_request`] or a step has returned.
     fn on_reply(&mut self, conn: ConnId, id: RequestId, reply: Reply, worker: &mut dyn WorkerSink) {
-        self.count_if_undelivered(conn, id, &reply);
+        self.count_if_undelivered(conn, id, &reply, worker);
 
         let result = self.update(conn, |connection| {
-            let old_phase = connection.phase;
-            let is_closed = connection.is_closed;
+            let old_state = connection.state;
+            let is_closed = connection.is_closed();
             let awaited_last_message = connection.awaits_last_message();
             connection
                 .on_reply(id, reply, &mut |output| pass_on(conn, is_closed, output, worker))?;
-            let has_progressed = connection.phase != old_phase
+            let has_progressed = connection.state != old_state
                 || (awaited_last_message && !connection.awaits_last_message());
             Ok(has_progressed)
         });
@@ -786,7 +796,13 @@ impl Resumption {
     /// Counts and logs a last message that its reply shows to be undelivered. Its connection is
     /// closed, so no client is left to learn of the loss.
     #[inline]
-    fn count_if_undelivered(&mut self, conn: ConnId, id: RequestId, reply: &Reply) {
+    fn count_if_undelivered(
+        &mut self,
+        conn: ConnId,
+        id: RequestId,
+        reply: &Reply,
+        worker: &mut dyn WorkerSink,
+    ) {
         let is_undelivered = matches!(
             reply,
             Reply::Error(_) | Reply::Published(broker_api::Published { matched: 0, .. })
@@ -799,7 +815,7 @@ impl Resumption {
             if let Some(suppressed) = self.log.admit(self.unix_ms) {
                 log_client!(
                     WARN,
-                    connection.label.at(Some(connection.client.address)),
+                    connection.logged_client(conn, worker),
                     ?reply,
                     suppressed,
                     "the new leader could not route an unconfirmed message of a connection that \

@@ -1,54 +1,108 @@
 //! The state of one connection, and the steps that restore it on the next leader.
 //!
 //! ```text
-//! Active --leader is gone--> Waiting -> LoggingIn -> SelectingTenant -> Reclaiming
-//!    ^                                                                      |
-//!    '-- Releasing <- Delayed <- Subscribing <- LimitingPrefetch <- Attaching
+//!  Active --leader is gone--> Waiting --leader is back--> Restoring --last held request--> Active
+//!                                ^------leader is gone-------'
 //! ```
 //!
-//! The state consists of the effects that replies have confirmed, and of the requests without a reply. Restoring
-//! the first and then repeating the second therefore gives the state that the session expects.
-//!
-//! A held request waits on this node until the next leader can take it. A handover is a planned
-//! change of the leader. It can carry the connection's queue state to the next leader, where the
-//! connection reclaims that state with `carried_key`.
+//! Each of these states can end in `Failed`. What a connection has told its leader consists of the
+//! effects that replies have confirmed, and of the requests without a reply. Restoring the first and
+//! then repeating the second therefore gives the state that the session expects.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, AttachSession, Authenticate, ClientLabel, ConnId, Credentials, DeliveryTag,
-    LeafLinkRequest, LoggedClient, Notice, Published, QueueRequest, Reply, Request, RequestError,
-    RequestId, SendRetained, SessionClaim, SessionRequest, Settle, Settlement, ShardRequest,
-    Subscribe, SubscriptionGroup, WriteRequest,
+    ClientLabel, ConnId, DeliveryTag, LoggedClient, Notice, Published, QueueRequest, Reply,
+    Request, RequestError, RequestId, SessionClaim, SessionRequest, Settle, Settlement,
+    ShardRequest, WriteRequest,
 };
-use bytes::Bytes;
 
-use super::requests::{
-    EncodedRequest, Recovery, is_answered_promptly, is_unconfirmed, is_urgent, needs_reply,
-    outlives_connection, request_memory,
-};
+use super::queues::{HeldRequest, HeldRequests, SentRequest, SentRequests};
+use super::requests::{Recovery, is_unconfirmed, is_urgent, needs_reply, outlives_connection};
+use super::saved::{Attachment, SavedState, SessionStorage};
 use super::tags::Tags;
 use crate::client::Client;
 use crate::worker::{Output, WorkerSink};
 
-/// The memory of a subscription apart from its request, and of the first node of their map.
-const SUBSCRIPTION_BYTES: usize = 64;
-const SUBSCRIPTIONS_BYTES: usize = 256;
-
-/// The capacity that an empty queue keeps.
-const IDLE_CAPACITY: usize = 16;
-
 /// A request with the id under which the brokers get it.
 pub(crate) type NumberedRequest = (Option<RequestId>, Request);
 
-/// The progress of a connection. Its session's requests are held unless it is `Active`, and
-/// during a handover.
+/// The relation of a connection to the brokers. Its session's requests are held unless it is
+/// `Active`, and during a handover.
+///
+/// A generation identifies the brokers that know the connection. A deadline is the end of its wait
+/// for a leader, which a further interruption does not extend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Active {
+        generation: u64,
+    },
+    Waiting {
+        deadline: Instant,
+    },
+    Restoring {
+        generation: u64,
+        deadline: Instant,
+        phase: Phase,
+    },
+    /// The connection is about to close, and its requests are dropped.
+    Failed {
+        generation: Option<u64>,
+    },
+}
+
+impl State {
+    #[inline]
+    pub(super) fn generation(self) -> Option<u64> {
+        match self {
+            Self::Active { generation } | Self::Restoring { generation, .. } => Some(generation),
+            Self::Failed { generation } => generation,
+            Self::Waiting { .. } => None,
+        }
+    }
+
+    /// Returns the deadline, which exists from an interruption until the connection is active again.
+    #[inline]
+    pub(super) fn deadline(self) -> Option<Instant> {
+        match self {
+            Self::Waiting { deadline } | Self::Restoring { deadline, .. } => Some(deadline),
+            Self::Active { .. } | Self::Failed { .. } => None,
+        }
+    }
+
+    #[inline]
+    pub(super) fn phase(self) -> Option<Phase> {
+        if let Self::Restoring { phase, .. } = self { Some(phase) } else { None }
+    }
+
+    #[inline]
+    pub(super) fn is_active(self) -> bool {
+        matches!(self, Self::Active { .. })
+    }
+
+    pub(super) fn is_interrupted(self) -> bool {
+        self.deadline().is_some()
+    }
+
+    /// Returns `true` until the next leader has accepted the login and the session.
+    #[inline]
+    pub(super) fn is_in_handshake(self) -> bool {
+        matches!(
+            self.phase(),
+            Some(
+                Phase::LoggingIn { .. }
+                    | Phase::SelectingTenant { .. }
+                    | Phase::Reclaiming { .. }
+                    | Phase::Attaching { .. }
+            )
+        )
+    }
+}
+
+/// The phases of a restoration, in their order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    Active,
-    /// No brokers know the connection.
-    Waiting,
     LoggingIn {
         is_sent: bool,
     },
@@ -70,186 +124,86 @@ pub(super) enum Phase {
     Delayed,
     /// The held requests are being sent.
     Releasing,
-    /// The connection is about to close, and its requests are dropped.
-    Failed,
 }
 
-impl Phase {
-    /// Returns `true` until the leader has accepted the login and the session.
-    #[inline]
-    pub(super) fn is_restoring(self) -> bool {
-        matches!(
-            self,
-            Self::LoggingIn { .. }
-                | Self::SelectingTenant { .. }
-                | Self::Reclaiming { .. }
-                | Self::Attaching { .. }
-        )
-    }
-}
-
-/// The reason why a connection cannot continue, and the notice that closes it.
-pub(super) type Failure = (&'static str, Notice);
-
-/// The session that a connection is attached to, or the leaf link that it has opened.
+/// The session on this node that uses a connection.
 #[derive(Debug)]
-enum Attachment {
-    None,
-    /// The leader has stored no claim, so the next one cannot know whose session it is.
-    Unclaimed,
-    Claimed(EncodedRequest),
-    Link(EncodedRequest),
+pub(super) enum Session {
+    Open(FlowControl),
+    /// The connection only has to send its last requests. The worker no longer has the names of its
+    /// client.
+    Closed(ClientLabel),
 }
 
-/// The form in which the leader keeps the session of a connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SessionStorage {
-    /// There is no session, or the leader has it only in memory.
-    Memory,
-    /// It is stored, although it ends with its connection. Only a handover keeps it exactly.
-    UntilDisconnect,
-    Durable,
-}
-
-/// A queue consumer, or a subscription that is not durable.
-#[derive(Debug)]
-struct SavedSubscription {
-    request: EncodedRequest,
-    /// It is a subscription with acknowledgements, so its client relies on getting every message.
-    has_acks: bool,
-    is_shared: bool,
-}
-
-impl SavedSubscription {
-    fn memory(&self) -> usize {
-        SUBSCRIPTION_BYTES + self.request.len()
-    }
-}
-
-#[derive(Debug)]
-struct SentRequest {
-    /// The id that the brokers know.
-    number: u64,
-    /// The id that the session knows.
-    id: Option<RequestId>,
-    recovery: Recovery,
-    /// A handover waits for the reply.
-    is_prompt: bool,
-    bytes: usize,
-}
-
-impl SentRequest {
-    fn is_last_message(&self) -> bool {
-        matches!(self.recovery, Recovery::LastMessage)
-    }
-}
-
-#[derive(Debug)]
-struct HeldRequest {
-    id: Option<RequestId>,
-    request: Request,
-    /// An earlier leader may have executed the request.
-    is_repeat: bool,
-    bytes: usize,
-}
-
-/// A connection that can survive a failover.
-#[derive(Debug)]
-pub(super) struct ResumableConnection {
-    pub(super) client: Client,
-    /// The names of the client once it has closed. Until then, the worker has them.
-    pub(super) label: ClientLabel,
-    pub(super) phase: Phase,
-    /// The generation of the brokers that know the connection.
-    pub(super) generation: Option<u64>,
-    /// The end of the wait for a leader, from an interruption until the connection is active again.
-    pub(super) deadline: Option<Instant>,
-    /// The session has ended, and the connection only has to send its last requests.
-    pub(super) is_closed: bool,
+/// The reasons why the input or the output of an open session stops.
+#[derive(Debug, Default)]
+pub(super) struct FlowControl {
+    /// The client reads slowly.
     pub(super) is_paused: bool,
     /// The brokers or the shard connection have suspended the requests.
     pub(super) is_suspended: bool,
     /// The requests are suspended because too many are held.
     pub(super) is_full: bool,
-    /// The connection only logs in on this shard.
-    pub(super) has_other_home: bool,
-    /// The driver has reported the client, so the next leader needs that report too.
-    pub(super) has_reported: bool,
+}
+
+/// The reason why a connection cannot continue, and the notice that closes it.
+pub(super) type Failure = (&'static str, Notice);
+
+/// A connection that can survive a failover.
+#[derive(Debug)]
+pub(super) struct ResumableConnection {
+    pub(super) client: Client,
+    pub(super) state: State,
+    pub(super) session: Session,
+    pub(super) saved: SavedState,
     pub(super) tags: Tags,
-    /// The key of the queue state that a handover has carried, until it is reclaimed.
-    pub(super) carried_key: Option<u64>,
-    /// A mechanism with several steps has state on the leader.
-    is_challenged: bool,
-    /// The router has sent [`ShardRequest::PublishDirectly`].
-    publishes_directly: bool,
-    login: Option<EncodedRequest>,
-    /// The request with which the client has selected a tenant after its login.
-    tenant: Option<EncodedRequest>,
-    attachment: Attachment,
-    session_storage: SessionStorage,
-    /// The size of each prefetch limit, by its id.
-    prefetch_limits: BTreeMap<u32, u32>,
-    subscriptions: BTreeMap<u32, SavedSubscription>,
-    /// In ascending order of their numbers.
-    sent: VecDeque<SentRequest>,
-    held: VecDeque<HeldRequest>,
-    last_number: u64,
-    /// The memory of the subscriptions and of the sent requests.
-    saved_bytes: usize,
-    pub(super) queued_bytes: usize,
+    pub(super) sent: SentRequests,
+    pub(super) held: HeldRequests,
 }
 
 impl ResumableConnection {
     pub(super) fn new(client: Client, generation: u64) -> Self {
         Self {
             client,
-            label: ClientLabel::default(),
-            phase: Phase::Active,
-            generation: Some(generation),
-            deadline: None,
-            is_closed: false,
-            is_paused: false,
-            is_suspended: false,
-            is_full: false,
-            has_other_home: false,
-            has_reported: false,
+            state: State::Active { generation },
+            session: Session::Open(FlowControl::default()),
+            saved: SavedState::default(),
             tags: Tags::default(),
-            carried_key: None,
-            is_challenged: false,
-            publishes_directly: false,
-            login: None,
-            tenant: None,
-            attachment: Attachment::None,
-            session_storage: SessionStorage::Memory,
-            prefetch_limits: BTreeMap::new(),
-            subscriptions: BTreeMap::new(),
-            sent: VecDeque::new(),
-            held: VecDeque::new(),
-            last_number: 0,
-            saved_bytes: 0,
-            queued_bytes: 0,
+            sent: SentRequests::default(),
+            held: HeldRequests::default(),
         }
     }
 
     /// Returns the approximate memory in bytes.
     #[inline]
     pub(super) fn memory(&self) -> usize {
-        let attachment = match &self.attachment {
-            Attachment::Claimed(request) | Attachment::Link(request) => request.len(),
-            Attachment::None | Attachment::Unclaimed => 0,
-        };
-        let subscription_map = if self.subscriptions.is_empty() { 0 } else { SUBSCRIPTIONS_BYTES };
-
         size_of::<Self>()
-            + attachment
-            + self.login.as_ref().map_or(0, EncodedRequest::len)
-            + self.tenant.as_ref().map_or(0, EncodedRequest::len)
-            + self.prefetch_limits.len() * SUBSCRIPTION_BYTES
-            + subscription_map
-            + self.sent.capacity() * size_of::<SentRequest>()
-            + self.saved_bytes
-            + self.queued_bytes
+            + self.saved.memory()
+            + self.sent.memory()
+            + self.held.bytes()
             + self.tags.memory()
+    }
+
+    #[inline]
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.session, Session::Closed(_))
+    }
+
+    /// Returns the flow control of the session, unless that has ended.
+    pub(super) fn flow_control(&mut self) -> Option<&mut FlowControl> {
+        match &mut self.session {
+            Session::Open(flow_control) => Some(flow_control),
+            Session::Closed(_) => None,
+        }
+    }
+
+    /// Continues the restoration with another phase.
+    pub(super) fn enter(&mut self, next: Phase) {
+        let State::Restoring { phase, .. } = &mut self.state else {
+            debug_assert!(false, "an interruption or a failure forgets the requests that restore");
+            return;
+        };
+        *phase = next;
     }
 
     /// Prepares a request of the session for sending, and records what a failover needs to know
@@ -260,7 +214,10 @@ impl ResumableConnection {
         {
             *read = self.id_at_brokers(*read);
         }
-        self.record_immediate_effect(&request);
+        self.saved.record_immediate_effect(&request);
+        if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &request {
+            atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
+        }
 
         // A request whose reply neither the session nor this node needs is not tracked.
         if id.is_none() && !needs_reply(&request) {
@@ -271,8 +228,7 @@ impl ResumableConnection {
         if let Request::Session(SessionRequest::Attach(attach)) = &mut request {
             attach.claim = Some(SessionClaim::New);
         }
-        let has_session = matches!(self.attachment, Attachment::Unclaimed | Attachment::Claimed(_));
-        let recovery = Recovery::of(&request, has_session);
+        let recovery = Recovery::of(&request, self.saved.has_session());
         self.track_until_reply(id, recovery, request)
     }
 
@@ -283,20 +239,6 @@ impl ResumableConnection {
         RequestId(sent.map_or(0, |sent| sent.number))
     }
 
-    /// Records those changes of the state to restore that count as soon as a request is sent.
-    /// [`Self::record_effect`] records those that need its reply.
-    #[inline]
-    fn record_immediate_effect(&mut self, request: &Request) {
-        if let Request::Shard(shard_request) = request {
-            self.publishes_directly |= matches!(**shard_request, ShardRequest::PublishDirectly);
-        } else if let Request::Queue(QueueRequest::SetPrefetch { prefetch_id, size }) = request {
-            self.prefetch_limits.insert(*prefetch_id, *size);
-        } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
-            atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
-        }
-        self.forget_cancelled(request);
-    }
-
     /// Gives a request the next number, and keeps its recovery until the reply arrives.
     fn track_until_reply(
         &mut self,
@@ -304,22 +246,8 @@ impl ResumableConnection {
         recovery: Recovery,
         request: Request,
     ) -> NumberedRequest {
-        let bytes = recovery.memory();
-        self.saved_bytes += bytes;
-        self.last_number += 1;
-        let number = self.last_number;
-        let is_prompt = is_answered_promptly(&request);
-        self.sent.push_back(SentRequest { number, id, recovery, is_prompt, bytes });
-        (Some(RequestId(number)), request)
-    }
-
-    /// Keeps a cancelled consumer from being restored, even if the request is only held. It could
-    /// otherwise take messages that its session no longer wants.
-    #[inline]
-    fn forget_cancelled(&mut self, request: &Request) {
-        if let Request::Queue(QueueRequest::Cancel(number)) = request {
-            self.remove_subscription(*number);
-        }
+        let number = self.sent.push(id, recovery, &request);
+        (Some(number), request)
     }
 
     /// Returns `true` if a handover must wait for the reply to a request of this connection.
@@ -338,40 +266,22 @@ impl ResumableConnection {
 
     /// Returns `true` while the restored login has yet to be followed by the choice of its tenant.
     pub(super) fn is_between_tenants(&self) -> bool {
-        self.tenant.is_some() && matches!(self.phase, Phase::LoggingIn { .. })
+        self.saved.tenant.is_some() && matches!(self.state.phase(), Some(Phase::LoggingIn { .. }))
     }
 
     /// Returns `true` if the protocol has state on this shard that only a handover keeps.
     pub(super) fn needs_handover(&self) -> bool {
-        self.client.routing.needs_handover && !self.has_other_home
+        self.client.routing.needs_handover && !self.saved.has_other_home
     }
 
     /// Keeps a request of the session until the connection is restored.
     pub(super) fn hold(&mut self, id: Option<RequestId>, mut request: Request) {
-        self.forget_cancelled(&request);
+        self.saved.forget_cancelled(&request);
         // The session can have made the request before it learned of the interruption.
-        if self.phase == Phase::Waiting && !self.tags.has_carried {
+        if matches!(self.state, State::Waiting { .. }) && !self.tags.has_carried {
             remove_transient_tags(&mut request);
         }
-        let bytes = request_memory(&request);
-        self.queued_bytes += bytes;
-        self.held.push_back(HeldRequest { id, request, is_repeat: false, bytes });
-    }
-
-    pub(super) fn hold_first(&mut self, id: Option<RequestId>, request: Request) {
-        let bytes = request_memory(&request);
-        self.queued_bytes += bytes;
-        self.held.push_front(HeldRequest { id, request, is_repeat: true, bytes });
-    }
-
-    fn retain_held(&mut self, mut keep: impl FnMut(&HeldRequest) -> bool) {
-        self.held.retain(|held| {
-            let is_kept = keep(held);
-            if !is_kept {
-                self.queued_bytes -= held.bytes;
-            }
-            is_kept
-        });
+        self.held.push_back(id, request);
     }
 
     /// Returns `true` for a request that has no effect and only asks whether the earlier ones
@@ -386,25 +296,18 @@ impl ResumableConnection {
     /// Handles a reply, and passes what the session must get to `output`.
     pub(super) fn on_reply(
         &mut self,
-        RequestId(number): RequestId,
+        number: RequestId,
         reply: Reply,
         output: &mut impl FnMut(Output),
     ) -> Result<(), Failure> {
-        let position = self.sent.binary_search_by_key(&number, |sent| sent.number).ok();
-        let answered = position.and_then(|position| self.sent.remove(position));
         // Ignore the reply to a request that an interruption or a failure has already ended.
-        let Some(SentRequest { id, recovery, bytes, .. }) = answered else { return Ok(()) };
-        debug_assert!(self.saved_bytes >= bytes, "a sent request is charged until its reply");
-        self.saved_bytes -= bytes;
-        if self.sent.is_empty() {
-            self.sent.shrink_to(IDLE_CAPACITY);
-        }
+        let Some(SentRequest { id, recovery, .. }) = self.sent.take(number) else { return Ok(()) };
 
         match recovery {
-            Recovery::Repeat(request) => self.record_effect(*request, &reply),
+            Recovery::Repeat(request) => self.saved.record_effect(*request, &reply),
             Recovery::Fail | Recovery::Close | Recovery::LastMessage => {}
-            Recovery::Login(client) => self.on_login(client, &reply),
-            Recovery::Attach(attach) => self.on_attached(*attach, &reply),
+            Recovery::Login(client) => self.saved.on_login(client, &reply),
+            Recovery::Attach(attach) => self.saved.on_attached(*attach, &reply),
             // The remaining requests are the node's own. They have no `id`, so the session gets no
             // reply.
             Recovery::RestoreLogin => return self.on_login_restored(&reply),
@@ -412,15 +315,15 @@ impl ResumableConnection {
                 if !matches!(reply, Reply::Done) {
                     return Err(("the leader has refused its tenant", Notice::BrokerClosed));
                 }
-                self.phase = Phase::Reclaiming { is_sent: false };
+                self.enter(Phase::Reclaiming { is_sent: false });
             }
             Recovery::Reclaim => {
                 // A closed connection only has to send its last requests.
-                if !matches!(reply, Reply::Done) && !self.is_closed {
+                if !matches!(reply, Reply::Done) && !self.is_closed() {
                     return Err(("the leader no longer has its queues", Notice::BrokerClosed));
                 }
-                self.carried_key = None;
-                self.phase = Phase::Attaching { is_sent: false };
+                self.saved.carried_key = None;
+                self.enter(Phase::Attaching { is_sent: false });
             }
             Recovery::RestoreSession => return self.on_session_restored(&reply, output),
             Recovery::RestoreLink => {
@@ -428,7 +331,7 @@ impl ResumableConnection {
                     return Err(("the leader has refused its leaf link", Notice::BrokerClosed));
                 };
                 output(Output::Notice(Notice::LinkReopened(opened)));
-                self.phase = Phase::LimitingPrefetch(0);
+                self.enter(Phase::LimitingPrefetch(0));
                 return Ok(());
             }
             Recovery::RestoreSubscription(number) => {
@@ -442,80 +345,6 @@ impl ResumableConnection {
         Ok(())
     }
 
-    /// Records how an answered request has changed the state that a failover must restore: the
-    /// login, the tenant, the session and the subscriptions.
-    fn record_effect(&mut self, request: Request, reply: &Reply) {
-        match (&request, reply) {
-            (Request::Session(SessionRequest::Unsubscribe(number)), _) => {
-                self.remove_subscription(*number);
-            }
-            (Request::Session(SessionRequest::Detach(_)), _) => self.attachment = Attachment::None,
-            // Another shard has verified the login, and this one has adopted the connection.
-            (Request::Shard(shard_request), Reply::Done)
-                if matches!(**shard_request, ShardRequest::Adopt(_)) =>
-            {
-                self.login = Some(EncodedRequest::new(&request));
-            }
-            (Request::Access(AccessRequest::SelectTenant(_)), Reply::Done) => {
-                self.tenant = Some(EncodedRequest::new(&request));
-            }
-            (Request::Queue(QueueRequest::Consume(consume)), Reply::Subscribed) => {
-                let request = EncodedRequest::new(&request);
-                let saved = SavedSubscription { request, has_acks: false, is_shared: false };
-                self.add_subscription(consume.number, saved);
-            }
-            (Request::Session(SessionRequest::Link(_)), Reply::LinkOpened(_)) => {
-                self.attachment = Attachment::Link(EncodedRequest::new(&request));
-            }
-            (Request::Session(SessionRequest::Link(link_request)), Reply::Subscribed) => {
-                if let LeafLinkRequest::Subscribe(subscribe) = &**link_request {
-                    let request = EncodedRequest::new(&request);
-                    let saved = SavedSubscription { request, has_acks: false, is_shared: false };
-                    self.add_subscription(subscribe.number, saved);
-                }
-            }
-            _ => {}
-        }
-
-        // This case is outside the match, because it consumes the request.
-        if let Request::Session(SessionRequest::Subscribe(subscribe)) = request
-            && matches!(reply, Reply::Subscribed)
-        {
-            self.on_subscribed(subscribe);
-        }
-    }
-
-    /// Records a subscription that the leader has accepted, in place of any with its number.
-    fn on_subscribed(&mut self, mut subscribe: Subscribe) {
-        let number = subscribe.number;
-        if subscribe.durable {
-            // The leader stores it with the session.
-            self.remove_subscription(number);
-        } else {
-            // The client must not get the retained messages again after a failover.
-            subscribe.send_retained = SendRetained::Never;
-            let has_acks = subscribe.manual_ack;
-            let is_shared = matches!(
-                subscribe.group,
-                Some(SubscriptionGroup::Share(_) | SubscriptionGroup::Queue)
-            );
-            let request = EncodedRequest::new(&SessionRequest::Subscribe(subscribe).into());
-            self.add_subscription(number, SavedSubscription { request, has_acks, is_shared });
-        }
-    }
-
-    fn add_subscription(&mut self, number: u32, saved: SavedSubscription) {
-        self.remove_subscription(number);
-        self.saved_bytes += saved.memory();
-        self.subscriptions.insert(number, saved);
-    }
-
-    pub(super) fn remove_subscription(&mut self, number: u32) {
-        if let Some(saved) = self.subscriptions.remove(&number) {
-            self.saved_bytes -= saved.memory();
-        }
-    }
-
     /// Handles the new leader's reply to the request that restores a subscription or a consumer.
     fn on_subscription_restored(
         &mut self,
@@ -525,48 +354,19 @@ impl ResumableConnection {
     ) -> Result<(), Failure> {
         let is_denied = matches!(reply, Reply::Error(RequestError::PermissionDenied));
         let is_queue_deleted = matches!(reply, Reply::Error(RequestError::NotFound));
-        let is_shared = self.subscriptions.get(&number).is_some_and(|saved| saved.is_shared);
+        let is_shared =
+            self.saved.subscriptions().get(&number).is_some_and(|saved| saved.is_shared);
 
         if is_denied && is_shared && self.tags.has_carried {
             // The leader continues a carried shared subscription when its permission returns.
             output(Output::Notice(Notice::ShareSuspended));
         } else if is_denied || (is_queue_deleted && self.tags.has_carried) {
-            self.remove_subscription(number);
+            self.saved.remove_subscription(number);
             output(Output::Notice(Notice::ConsumerCancelled(number)));
         } else if !matches!(reply, Reply::Subscribed) {
             return Err(("the leader has refused a subscription", Notice::BrokerClosed));
         }
         Ok(())
-    }
-
-    fn on_login(&mut self, client: Bytes, reply: &Reply) {
-        self.is_challenged = matches!(reply, Reply::Challenge(_));
-        if let Reply::Authenticated(authenticated) = reply
-            && let Some(login) = &authenticated.login
-        {
-            let request = Authenticate::new(Credentials::Verified(login.clone()), client);
-            self.login =
-                Some(EncodedRequest::new(&Request::Access(AccessRequest::Authenticate(request))));
-        }
-    }
-
-    /// Keeps the request that restores the session, unless the leader has refused to attach it.
-    fn on_attached(&mut self, attach: AttachSession, reply: &Reply) {
-        let Reply::SessionAttached(attached) = reply else { return };
-        let Some(number) = attached.claim else {
-            self.attachment = Attachment::Unclaimed;
-            return;
-        };
-
-        self.session_storage = match (attach.expiry.is_durable(), attached.present) {
-            (true, _) => SessionStorage::Durable,
-            (false, true) => SessionStorage::UntilDisconnect,
-            (false, false) => SessionStorage::Memory,
-        };
-        let claim = Some(SessionClaim::Replay(number));
-        let attach = AttachSession { clean: false, claim, ..attach };
-        let request = Request::Session(SessionRequest::Attach(attach));
-        self.attachment = Attachment::Claimed(EncodedRequest::new(&request));
     }
 
     fn on_login_restored(&mut self, reply: &Reply) -> Result<(), Failure> {
@@ -576,7 +376,7 @@ impl ResumableConnection {
         if !matches!(reply, Reply::Authenticated(_) | Reply::Done) {
             return Err(("the leader has refused its login", Notice::BrokerClosed));
         }
-        self.phase = Phase::SelectingTenant { is_sent: false };
+        self.enter(Phase::SelectingTenant { is_sent: false });
         Ok(())
     }
 
@@ -599,29 +399,33 @@ impl ResumableConnection {
         };
 
         // Without its stored session, such a subscription can have missed messages.
-        let needs_cursors = self.subscriptions.values().any(|it| it.has_acks && !it.is_shared);
+        let needs_cursors =
+            self.saved.subscriptions().values().any(|it| it.has_acks && !it.is_shared);
         if needs_cursors && !attached.present {
             return Err(("the leader does not have its clean session", Notice::BrokerClosed));
         }
-        if attached.present && self.session_storage == SessionStorage::Memory {
-            self.session_storage = SessionStorage::UntilDisconnect;
+        if attached.present
+            && let Attachment::Claimed(_, storage @ SessionStorage::Memory) =
+                &mut self.saved.attachment
+        {
+            *storage = SessionStorage::UntilDisconnect;
         }
 
         // Do not repeat a publish that an earlier leader has executed: answer it here instead. Its
         // receipt, the row that it writes to the session's state, shows whether that has happened.
         let rows: BTreeMap<_, _> = attached.state.iter().map(|(key, value)| (key, value)).collect();
-        self.retain_held(|held| {
-            let Request::Publish(publish) = &held.request else { return true };
+        self.held.take_if(|held| {
+            let Request::Publish(publish) = &held.request else { return false };
             let receipt = publish.extras.session_state.as_ref();
             let is_stored =
                 held.is_repeat && receipt.is_some_and(|(key, value)| rows.get(key) == Some(&value));
             if is_stored && let Some(id) = held.id {
                 output(Output::Reply(id, Reply::Published(Published { matched: 1, queues: 0 })));
             }
-            !is_stored
+            is_stored
         });
 
-        self.phase = Phase::LimitingPrefetch(0);
+        self.enter(Phase::LimitingPrefetch(0));
         Ok(())
     }
 
@@ -629,15 +433,16 @@ impl ResumableConnection {
     fn check_resumable(&self, is_planned: bool) -> Result<(), Failure> {
         let is_handshake =
             |sent: &SentRequest| matches!(sent.recovery, Recovery::Login(_) | Recovery::Attach(_));
-        let has_clean_subscriptions = self.session_storage == SessionStorage::UntilDisconnect
-            || self.subscriptions.values().any(|saved| saved.has_acks);
-        let reason = if self.is_challenged || self.sent.iter().any(is_handshake) {
+        let has_clean_subscriptions = self.saved.session_storage()
+            == Some(SessionStorage::UntilDisconnect)
+            || self.saved.subscriptions().values().any(|saved| saved.has_acks);
+        let reason = if self.saved.is_challenged || self.sent.iter().any(is_handshake) {
             "its handshake was not complete"
         } else if self.needs_handover() && !is_planned {
             "its protocol continues only after a planned handover"
         } else if self.sent.iter().any(|sent| matches!(sent.recovery, Recovery::Close)) {
             "a message in flight could be neither acknowledged nor repeated"
-        } else if matches!(self.attachment, Attachment::Unclaimed) {
+        } else if matches!(self.saved.attachment, Attachment::Unclaimed) {
             "its session has no stored claim"
         } else if has_clean_subscriptions && !is_planned {
             "it has a QoS 1 or 2 subscription without a durable session"
@@ -652,19 +457,21 @@ impl ResumableConnection {
     pub(super) fn interrupt(
         &mut self,
         is_planned: bool,
+        deadline: Instant,
         output: &mut impl FnMut(Output),
     ) -> Result<(), Failure> {
         self.check_resumable(is_planned)?;
-        self.phase = Phase::Waiting;
+        self.state = State::Waiting { deadline };
         output(Output::Notice(Notice::Interrupted));
 
         self.hold_or_fail_sent(output);
         // A durable session gets its deliveries again instead, as on a new connection.
-        self.tags.has_carried = is_planned && self.session_storage != SessionStorage::Durable;
+        self.tags.has_carried =
+            is_planned && self.saved.session_storage() != Some(SessionStorage::Durable);
         if !self.tags.has_carried {
-            self.carried_key = None;
+            self.saved.carried_key = None;
             // Transient messages are lost with the leader, and the next one reuses their tags.
-            for held in &mut self.held {
+            for held in self.held.iter_mut() {
                 remove_transient_tags(&mut held.request);
             }
         }
@@ -675,12 +482,12 @@ impl ResumableConnection {
         let tags = self.tags.interrupt(in_doubt);
         if !tags.is_empty() {
             let settle = Settle { tags, outcome: Settlement::Ack };
-            self.hold_first(None, Request::Session(SessionRequest::Settle(settle)));
+            self.held.push_front(None, Request::Session(SessionRequest::Settle(settle)));
         }
 
         // Before anything else, tell the next leader that this connection publishes directly.
-        if self.publishes_directly {
-            self.hold_first(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
+        if self.saved.publishes_directly {
+            self.held.push_front(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
         }
         Ok(())
     }
@@ -689,8 +496,7 @@ impl ResumableConnection {
     /// the others with `UnknownOutcome`.
     fn hold_or_fail_sent(&mut self, output: &mut impl FnMut(Output)) {
         let mut repeated = Vec::new();
-        for SentRequest { id, recovery, bytes, .. } in std::mem::take(&mut self.sent) {
-            self.saved_bytes -= bytes;
+        for SentRequest { id, recovery, .. } in self.sent.take_all() {
             if let Recovery::Repeat(request) = recovery {
                 repeated.push((id, request));
             } else if let Some(id) = id {
@@ -698,7 +504,7 @@ impl ResumableConnection {
             }
         }
         for (id, request) in repeated.into_iter().rev() {
-            self.hold_first(id, *request);
+            self.held.push_front(id, *request);
         }
     }
 
@@ -707,7 +513,7 @@ impl ResumableConnection {
     /// the session awaits.
     fn take_acks_in_doubt(&mut self) -> Vec<DeliveryTag> {
         let mut in_doubt = Vec::new();
-        for held in &mut self.held {
+        for held in self.held.iter_mut() {
             if let Request::Session(SessionRequest::PutState(put)) = &held.request {
                 in_doubt.extend(&put.settled);
             }
@@ -722,11 +528,11 @@ impl ResumableConnection {
             }
         }
 
-        self.retain_held(|held| {
+        self.held.take_if(|held| {
             let Request::Session(SessionRequest::Settle(settle)) = &held.request else {
-                return true;
+                return false;
             };
-            held.id.is_some() || !settle.tags.is_empty()
+            held.id.is_none() && settle.tags.is_empty()
         });
         in_doubt
     }
@@ -736,75 +542,79 @@ impl ResumableConnection {
     pub(super) fn next_request(&mut self) -> Result<Option<NumberedRequest>, Failure> {
         // The loop skips the phases that have nothing to restore.
         loop {
-            let (request, recovery) = match self.phase {
+            let Some(phase) = self.state.phase() else { return Ok(None) };
+            let (request, recovery, next_phase) = match phase {
                 Phase::LoggingIn { is_sent: false } => {
-                    let Some(login) = &self.login else {
-                        self.phase = Phase::SelectingTenant { is_sent: false };
+                    let Some(login) = &self.saved.login else {
+                        self.enter(Phase::SelectingTenant { is_sent: false });
                         continue;
                     };
-                    self.phase = Phase::LoggingIn { is_sent: true };
-                    (login.decode(), Recovery::RestoreLogin)
+                    (login.decode(), Recovery::RestoreLogin, Phase::LoggingIn { is_sent: true })
                 }
                 Phase::SelectingTenant { is_sent: false } => {
-                    let Some(tenant) = &self.tenant else {
-                        self.phase = Phase::Reclaiming { is_sent: false };
+                    let Some(tenant) = &self.saved.tenant else {
+                        self.enter(Phase::Reclaiming { is_sent: false });
                         continue;
                     };
-                    self.phase = Phase::SelectingTenant { is_sent: true };
-                    (tenant.decode(), Recovery::RestoreTenant)
+                    (
+                        tenant.decode(),
+                        Recovery::RestoreTenant,
+                        Phase::SelectingTenant { is_sent: true },
+                    )
                 }
                 Phase::Reclaiming { is_sent: false } => {
-                    let Some(key) = self.carried_key else {
-                        self.phase = Phase::Attaching { is_sent: false };
+                    let Some(key) = self.saved.carried_key else {
+                        self.enter(Phase::Attaching { is_sent: false });
                         continue;
                     };
-                    self.phase = Phase::Reclaiming { is_sent: true };
-                    (Some(ShardRequest::Reclaim(key).into()), Recovery::Reclaim)
+                    let request = ShardRequest::Reclaim(key).into();
+                    (Some(request), Recovery::Reclaim, Phase::Reclaiming { is_sent: true })
                 }
                 Phase::Attaching { is_sent: false } => {
-                    let (request, recovery) = match &self.attachment {
-                        Attachment::Claimed(attach) => (attach, Recovery::RestoreSession),
+                    let (request, recovery) = match &self.saved.attachment {
+                        Attachment::Claimed(attach, _) => (attach, Recovery::RestoreSession),
                         // A closed link is not opened, because it could displace its successor.
-                        Attachment::Link(open) if !self.is_closed => (open, Recovery::RestoreLink),
+                        Attachment::Link(open) if !self.is_closed() => {
+                            (open, Recovery::RestoreLink)
+                        }
                         Attachment::None | Attachment::Unclaimed | Attachment::Link(_) => {
-                            self.phase = Phase::LimitingPrefetch(0);
+                            self.enter(Phase::LimitingPrefetch(0));
                             continue;
                         }
                     };
-                    self.phase = Phase::Attaching { is_sent: true };
-                    (request.decode(), recovery)
+                    (request.decode(), recovery, Phase::Attaching { is_sent: true })
                 }
                 // This phase and the next restore one entry per call, beginning at the key `from`.
                 Phase::LimitingPrefetch(from) => {
-                    let Some((&prefetch_id, &size)) = self.prefetch_limits.range(from..).next()
+                    let Some((&prefetch_id, &size)) =
+                        self.saved.prefetch_limits.range(from..).next()
                     else {
-                        self.phase = Phase::Subscribing(0);
+                        self.enter(Phase::Subscribing(0));
                         continue;
                     };
                     let next_id = prefetch_id.checked_add(1);
-                    self.phase = next_id.map_or(Phase::Subscribing(0), Phase::LimitingPrefetch);
+                    self.enter(next_id.map_or(Phase::Subscribing(0), Phase::LimitingPrefetch));
                     let request = QueueRequest::SetPrefetch { prefetch_id, size };
                     return Ok(Some((None, request.into())));
                 }
                 Phase::Subscribing(from) => {
-                    let Some((&number, saved)) = self.subscriptions.range(from..).next() else {
-                        self.phase = Phase::Delayed;
+                    let Some((&number, saved)) = self.saved.subscriptions().range(from..).next()
+                    else {
+                        self.enter(Phase::Delayed);
                         continue;
                     };
-                    self.phase = number.checked_add(1).map_or(Phase::Delayed, Phase::Subscribing);
-                    (saved.request.decode(), Recovery::RestoreSubscription(number))
+                    let next = number.checked_add(1).map_or(Phase::Delayed, Phase::Subscribing);
+                    (saved.request.decode(), Recovery::RestoreSubscription(number), next)
                 }
                 Phase::Releasing => return Ok(self.release()),
-                Phase::Active
-                | Phase::Waiting
-                | Phase::LoggingIn { is_sent: true }
+                Phase::LoggingIn { is_sent: true }
                 | Phase::SelectingTenant { is_sent: true }
                 | Phase::Reclaiming { is_sent: true }
                 | Phase::Attaching { is_sent: true }
-                | Phase::Delayed
-                | Phase::Failed => return Ok(None),
+                | Phase::Delayed => return Ok(None),
             };
 
+            self.enter(next_phase);
             let request = request.ok_or(("its state cannot be decoded", Notice::BrokerClosed))?;
             return Ok(Some(self.track_until_reply(None, recovery, request)));
         }
@@ -816,19 +626,15 @@ impl ResumableConnection {
         if self.held.is_empty() && self.awaits_last_message() {
             return None;
         }
-        let Some(HeldRequest { id, request, bytes, .. }) = self.held.pop_front() else {
-            debug_assert_eq!(self.queued_bytes, 0, "only held requests are charged as queued");
-            self.phase = Phase::Active;
-            self.deadline = None;
-            self.held = VecDeque::new();
+        let Some(HeldRequest { id, request, .. }) = self.held.pop_front() else {
+            self.state = State::Active { generation: self.state.generation()? };
             return None;
         };
-        self.queued_bytes -= bytes;
 
         // Ask for a reply to an unconfirmed message of a closed connection, so that the node can
         // report its loss. Its queue can have ended with the connection or the previous leader.
         let routing = &self.client.routing;
-        if self.is_closed && routing.needs_handover && is_unconfirmed(&request, routing) {
+        if self.is_closed() && routing.needs_handover && is_unconfirmed(&request, routing) {
             return Some(self.track_until_reply(None, Recovery::LastMessage, request));
         }
         Some(self.send(id, request))
@@ -843,13 +649,8 @@ impl ResumableConnection {
 
     /// Takes the held settlements.
     pub(super) fn take_settlements(&mut self) -> Vec<Request> {
-        let is_settle = |held: &HeldRequest| {
-            matches!(held.request, Request::Session(SessionRequest::Settle(_)))
-        };
-        let (settlements, others): (VecDeque<_>, _) = self.held.drain(..).partition(is_settle);
-        self.held = others;
-        self.queued_bytes -= settlements.iter().map(|held| held.bytes).sum::<usize>();
-        settlements.into_iter().map(|held| held.request).collect()
+        self.held
+            .take_if(|held| matches!(held.request, Request::Session(SessionRequest::Settle(_))))
     }
 
     /// Returns the number of messages of a closed connection that wait for their replies.
@@ -859,53 +660,43 @@ impl ResumableConnection {
 
     /// Describes the client for a log line.
     pub(super) fn logged_client(&self, conn: ConnId, worker: &mut dyn WorkerSink) -> LoggedClient {
-        if self.is_closed { self.label.at(Some(self.client.address)) } else { worker.client(conn) }
+        match &self.session {
+            Session::Open(_) => worker.client(conn),
+            Session::Closed(label) => label.at(Some(self.client.address)),
+        }
     }
 
     /// Returns `true` while a closed connection waits for the reply to one of its messages.
     pub(super) fn awaits_last_message(&self) -> bool {
-        self.is_closed && self.sent.iter().any(SentRequest::is_last_message)
+        self.is_closed() && self.sent.iter().any(SentRequest::is_last_message)
     }
 
     /// Returns `true` if the request with this id is a message of a closed connection.
     pub(super) fn is_last_message(&self, RequestId(number): RequestId) -> bool {
-        self.is_closed
+        self.is_closed()
             && self.sent.iter().any(|sent| sent.number == number && sent.is_last_message())
     }
 
-    /// Records that the session has ended. Returns `true` if the next leader must hear of it.
-    pub(super) fn close(&mut self) -> bool {
-        self.is_closed = true;
+    /// Drops what ends with the session. Returns `true` if the next leader must hear of its end.
+    pub(super) fn keep_last_requests(&mut self) -> bool {
+        debug_assert!(self.is_closed(), "an open session needs all its requests");
         // A restored consumer would take messages that nobody receives.
-        while let Some(&number) = self.subscriptions.keys().next() {
-            self.remove_subscription(number);
-        }
+        self.saved.clear_subscriptions();
         let routing = self.client.routing;
-        self.retain_held(|held| outlives_connection(&held.request, held.id.is_some(), &routing));
+        self.held.take_if(|held| !outlives_connection(&held.request, held.id.is_some(), &routing));
         !self.held.is_empty()
-            || self.carried_key.is_some()
-            || matches!(self.attachment, Attachment::Claimed(_))
-    }
-
-    /// Takes the held requests.
-    pub(super) fn take_held(&mut self) -> impl Iterator<Item = Request> + use<> {
-        self.queued_bytes = 0;
-        std::mem::take(&mut self.held).into_iter().map(|held| held.request)
-    }
-
-    /// Forgets the sent requests, whose replies are of no use any more.
-    pub(super) fn forget_sent(&mut self) {
-        self.saved_bytes -= self.sent.drain(..).map(|sent| sent.bytes).sum::<usize>();
+            || self.saved.carried_key.is_some()
+            || matches!(self.saved.attachment, Attachment::Claimed(..))
     }
 
     /// Gives the connection up. Returns the number of lost messages that their sender will not repeat.
     pub(super) fn fail(&mut self) -> usize {
-        self.phase = Phase::Failed;
-        self.deadline = None;
+        self.state = State::Failed { generation: self.state.generation() };
         let in_flight = self.last_messages_in_flight();
-        self.forget_sent();
-        let held = self.take_held().filter(|request| is_unconfirmed(request, &self.client.routing));
-        in_flight + held.count()
+        self.sent.take_all();
+        let held = self.held.take_all();
+        let is_lost = |request: &&Request| is_unconfirmed(request, &self.client.routing);
+        in_flight + held.iter().filter(is_lost).count()
     }
 }
 
@@ -928,11 +719,11 @@ mod tests {
     fn transient_message_of_a_lost_leader_is_not_settled_with_the_next_one() {
         let client = Client::new(([10, 0, 0, 1], 5).into(), 1);
         let mut connection = ResumableConnection::new(client, 0);
-        assert!(connection.interrupt(false, &mut |_: Output| {}).is_ok());
+        assert!(connection.interrupt(false, Instant::now(), &mut |_: Output| {}).is_ok());
         let [stored, transient] = [0, u64::MAX].map(|offset| DeliveryTag { source: 1, offset });
         let settle = Settle { tags: vec![stored, transient], outcome: Settlement::Ack };
         connection.hold(None, Request::Session(SessionRequest::Settle(settle)));
-        let Some(Request::Session(SessionRequest::Settle(held))) = connection.take_held().next()
+        let Some(Request::Session(SessionRequest::Settle(held))) = connection.held.take_all().pop()
         else {
             panic!("the settlement is not held");
         };

@@ -11,7 +11,6 @@ use broker_api::{
 use security::RateLimit;
 
 use super::Resumption;
-use super::connection::Phase;
 use super::tags::DeliveryAction;
 use crate::client::ConnectionDetails;
 use crate::worker::{Activity, WorkerSink};
@@ -37,8 +36,7 @@ impl InterceptingSink<'_> {
     /// Returns `true` if a connection is being restored.
     fn is_restoring(&self, conn: ConnId) -> bool {
         let connection = self.resumption.connections.get(&conn);
-        connection
-            .is_some_and(|connection| !matches!(connection.phase, Phase::Active | Phase::Failed))
+        connection.is_some_and(|connection| connection.state.is_interrupted())
     }
 
     /// Returns why a notice fails a resumable connection, or `None` if it can be passed on.
@@ -48,7 +46,7 @@ impl InterceptingSink<'_> {
         if *notice == Notice::BrokerClosed
             && self.resumption.handover.is_some()
             && let Some(connection) = self.resumption.connections.get(&conn)
-            && connection.phase == Phase::Active
+            && connection.state.is_active()
         {
             return Some(
                 "the handover cannot carry its state, which is too large or was still changing",
@@ -57,7 +55,7 @@ impl InterceptingSink<'_> {
 
         let ends_connection = if *notice == Notice::SessionTakenOver {
             // An open session handles the takeover itself. A closed one cannot, so end it here.
-            self.resumption.connections.get(&conn).is_some_and(|connection| connection.is_closed)
+            self.resumption.connections.get(&conn).is_some_and(|connection| connection.is_closed())
         } else {
             matches!(notice, Notice::Kicked | Notice::BrokerClosed)
         };
@@ -117,7 +115,7 @@ impl ConnectionSink for InterceptingSink<'_> {
             && let ShardNotice::Carried(key) = **inner
         {
             let conn = self.resumption.renamed.get(&conn).copied().unwrap_or(conn);
-            self.resumption.update(conn, |connection| connection.carried_key = Some(key));
+            self.resumption.update(conn, |connection| connection.saved.carried_key = Some(key));
             return;
         }
         if let Notice::Shard(inner) = &notice
@@ -125,11 +123,11 @@ impl ConnectionSink for InterceptingSink<'_> {
         {
             // It precedes the held requests, because they can replace its subscription.
             let request = ShardRequest::ResumeRetained(unsent.clone()).into();
-            self.resumption.update(conn, |connection| connection.hold_first(None, request));
+            self.resumption.update(conn, |connection| connection.held.push_front(None, request));
             return;
         }
         if let Notice::ConsumerCancelled(number) = notice {
-            self.resumption.update(conn, |connection| connection.remove_subscription(number));
+            self.resumption.update(conn, |connection| connection.saved.remove_subscription(number));
         }
 
         if let Notice::Shard(inner) = &notice
@@ -141,7 +139,7 @@ impl ConnectionSink for InterceptingSink<'_> {
                 // user's own tenant and back.
                 return;
             }
-            connection.has_other_home = login.home != ShardId::META;
+            connection.saved.has_other_home = login.home != ShardId::META;
         }
 
         match self.failure_reason(conn, &notice) {
@@ -160,9 +158,11 @@ impl ConnectionSink for InterceptingSink<'_> {
 
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
         let mut is_full = false;
-        if let Some(connection) = self.resumption.connections.get_mut(&conn) {
-            connection.is_suspended = is_suspended;
-            is_full = connection.is_full;
+        if let Some(connection) = self.resumption.connections.get_mut(&conn)
+            && let Some(flow_control) = connection.flow_control()
+        {
+            flow_control.is_suspended = is_suspended;
+            is_full = flow_control.is_full;
         }
         self.worker.suspend_requests(conn, is_suspended || is_full);
     }
