@@ -5,15 +5,17 @@
 //! ```
 //!
 //! A connection has at most one [`Hold`]. While that lasts, it sends nothing from its backlog, and
-//! every new or returned request joins the backlog at the end of its part. The parts are in the
-//! order of their age, because a request that a host has returned had already passed the home.
+//! every new or returned request joins the backlog at the end of its part.
+//!
+//! A write that a host returns for another host is older than those that the home returns, because it
+//! had passed the home before them. One that it returns for the home is not, but passes the home again.
 
 use std::collections::VecDeque;
 use std::time::Instant;
 
 use broker_api::ShardId;
 
-use super::request::{Origin, OutgoingRequest};
+use super::request::{HOPS_MAX, Origin, OutgoingRequest};
 use super::session::AwaitedStage;
 
 /// The event for which a backlog waits.
@@ -70,7 +72,7 @@ impl Entry {
     }
 }
 
-/// The held requests of one connection, oldest first.
+/// The held requests of one connection, in the order in which they are sent.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     hold: Option<Hold>,
@@ -130,7 +132,18 @@ impl Backlog {
         self.entries.push_front(Entry::Request(held));
     }
 
-    /// Takes the oldest entry, whatever the hold.
+    /// Counts a hop for each request that must go to this shard.
+    pub(super) fn count_hop(&mut self, shard: ShardId) {
+        for entry in &mut self.entries {
+            if let Entry::Request(held) = entry
+                && held.shard == Some(shard)
+            {
+                held.outgoing.hops = held.outgoing.hops.saturating_add(1).min(HOPS_MAX);
+            }
+        }
+    }
+
+    /// Takes the first entry, whatever the hold.
     pub(super) fn pop(&mut self) -> Option<Entry> {
         let entry = self.entries.pop_front();
         if self.entries.is_empty() {

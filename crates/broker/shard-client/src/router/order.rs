@@ -11,14 +11,13 @@ use broker_api::{ConnId, Request, ShardId, ShardRequest};
 use super::ShardRouter;
 use super::backlog::{Entry, HeldRequest, Hold};
 use super::path::Context;
-use super::request::{Origin, OutgoingRequest, Waiter};
+use super::request::{HOPS_MAX, Origin, OutgoingRequest, Waiter};
 use crate::destination::can_be_split;
 
-/// The number of moves after which a request is delayed, that delay, and the number of moves after
-/// which it fails. The shards of a new stream can disagree for a moment.
+/// The number of moves after which a request is delayed, and that delay. The shards of a new stream
+/// can disagree for a moment.
 const PROMPT_HOPS: u8 = 2;
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-pub(super) const HOPS_MAX: u8 = 100;
 
 impl ShardRouter {
     /// Routes a new request, or keeps it behind the connection's held requests.
@@ -60,8 +59,8 @@ impl ShardRouter {
         self.send(cx, shard, conn, barrier);
     }
 
-    /// Handles the end of a barrier. One that has failed counts too, because the requests before it
-    /// have failed with it.
+    /// Handles the end of a barrier. One that has failed counts too, so that a shard that stays down
+    /// does not stop the requests for the others.
     pub(super) fn on_barrier_reply(&mut self, cx: &mut Context<'_>, conn: ConnId) {
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let next_hold = match connection.backlog.hold() {
@@ -224,7 +223,7 @@ impl ShardRouter {
     }
 
     /// Delays a request for a shard of which this node has yet to learn. Each attempt counts as a
-    /// hop.
+    /// hop for all requests that wait for this shard, so that they fail together.
     #[cold]
     pub(super) fn await_unknown_shard(
         &mut self,
@@ -237,7 +236,6 @@ impl ShardRouter {
             return self.reject(cx, shard, conn, outgoing);
         }
 
-        outgoing.hops += 1;
         self.charge_waiting(cx, conn, &mut outgoing);
         let Some(connection) = self.connections.get_known_mut(conn) else { return };
         let at = cx.now.instant + RETRY_DELAY;
@@ -246,6 +244,7 @@ impl ShardRouter {
             shard: Some(shard),
             not_before: Some(at),
         });
+        connection.backlog.count_hop(shard);
         // The parts of a split request, and the router's own requests, can meet an earlier hold.
         if connection.backlog.hold().is_none() {
             connection.backlog.begin_hold(Hold::Delay(at));

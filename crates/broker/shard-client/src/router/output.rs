@@ -14,9 +14,8 @@ use broker_api::{
 use super::ShardRouter;
 use super::backlog::Hold;
 use super::connection::{Connection, ConnectionKind, Identity, Status};
-use super::order::HOPS_MAX;
 use super::path::{Context, Event, QueuedEvent};
-use super::request::{OutgoingRequest, PendingRequest, Waiter};
+use super::request::{HOPS_MAX, OutgoingRequest, PendingRequest, Waiter};
 use crate::destination::can_be_split;
 use crate::worker::Output;
 

@@ -3,6 +3,9 @@
 use broker_api::{Request, RequestId, ShardId};
 use model::record::Address;
 
+/// The number of moves after which a request fails.
+pub(super) const HOPS_MAX: u8 = 100;
+
 /// The receiver of a reply.
 #[derive(Debug)]
 pub(super) enum Waiter {
@@ -38,7 +41,7 @@ impl Waiter {
 }
 
 /// The place from which the router has got a request. Of two requests that wait in a backlog, the
-/// one with the smaller origin is older.
+/// one with the smaller origin is sent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Origin {
     /// A shard other than the home has returned it.

@@ -14,9 +14,8 @@ use broker_api::{
 use super::ShardRouter;
 use super::backlog::{Entry, Hold};
 use super::connection::{Connection, ConnectionKind, Identity, Status};
-use super::order::HOPS_MAX;
 use super::path::{Context, Event, QueuedEvent, WaitingRequest};
-use super::request::{OutgoingRequest, PendingRequest, Waiter};
+use super::request::{HOPS_MAX, OutgoingRequest, PendingRequest, Waiter};
 use super::used_shards::RepeatedBy;
 use crate::destination::{is_query, request_bytes};
 use crate::resume::{is_unacknowledged, repeatable_copy};
@@ -50,12 +49,14 @@ fn copy_for_failover(
     is_essential: bool,
 ) -> Option<(Box<Request>, usize)> {
     // Keep no copy for a client that follows the leaders of its partitions, because it must hear of
-    // the failure.
+    // the failure. An essential request without a session would close its connection if it waited in
+    // vain, so it fails at once too.
     let has_session = is_essential && connection.session.is_some();
-    let is_repeated_by_router = !connection.shards.is_restored_on(shard)
+    let is_repeated_by_router = (has_session
+        || (connection.routing.publishes_directly && !is_essential))
         && connection.kind == ConnectionKind::Resumable
         && connection.status != Status::Failed
-        && (connection.routing.publishes_directly || has_session);
+        && !connection.shards.is_restored_on(shard);
     let can_wait = matches!(
         waiter,
         Waiter::Session(_) | Waiter::Repeated(_) | Waiter::Barrier | Waiter::Stage

@@ -4,6 +4,7 @@ use broker_api::Subscribe;
 
 use super::*;
 use crate::frame::HandoverStep;
+use crate::router::request::HOPS_MAX;
 
 impl Fixture {
     /// Connects a client with `echo` off. The stream is on shard 1.
@@ -206,4 +207,17 @@ fn publish_that_the_old_shard_returns_precedes_those_of_two_announced_moves() {
     assert_eq!(values(&sent), ["first", "second"]);
     fixture.reply(2, barrier, Reply::Done);
     assert_eq!(values(&fixture.sent(2)), ["third"]);
+}
+
+#[test]
+fn publishes_for_a_shard_that_stays_unknown_fail_together() {
+    let mut fixture = Fixture::new();
+    (1..=3).for_each(|id| fixture.request(Some(id), publish("lost")));
+    fixture.return_writes(0, SHARDS);
+
+    (0..=HOPS_MAX).for_each(|_| fixture.advance(20));
+
+    let is_unavailable = |reply| matches!(reply, Reply::Error(RequestError::ShardUnavailable));
+    let replies = fixture.replies().into_iter().map(|(id, reply)| (id, is_unavailable(reply)));
+    assert_eq!(Vec::from_iter(replies), [(1, true), (2, true), (3, true)]);
 }
