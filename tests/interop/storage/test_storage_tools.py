@@ -156,12 +156,12 @@ def test_dump_honors_from_and_limit(populated, unchanged):
 
 
 def test_dump_prints_table_rows(populated, unchanged):
-    rows = objects(storage(populated, "dump", "--table", "catalogue", "-o", "json"))
+    rows = objects(storage(populated, "dump", "--table", "catalog", "-o", "json"))
     assert any("busy" in json.dumps(row) for row in rows)
-    assert all(row["table"] == "catalogue" for row in rows)
+    assert all(row["table"] == "catalog" for row in rows)
     storage(populated, "dump", "--table", "cursors")
     storage(populated, "dump", "--table", "references")
-    assert_usage_error(storage(populated, "dump", "--table", "nothing", status=2), "nothing", "catalogue")
+    assert_usage_error(storage(populated, "dump", "--table", "nothing", status=2), "nothing", "catalog")
     assert_usage_error(storage(populated, "dump", "--log", "nothing", status=2), "nothing", "inspect")
 
 

@@ -72,8 +72,8 @@ mod tests {
         let mut is_kept = |table, key: &str| {
             redact_row(table, key.as_bytes(), Bytes::new(), &mut omitted).is_some()
         };
-        assert!(is_kept("node", "epoch/3") && is_kept("parts", "\0\0\0\x01sessions\0key"));
-        assert!(!is_kept("future", "key") && !is_kept("parts", "\0\0\0\x01other\0key"));
+        assert!(is_kept("node", "epoch/3") && is_kept("tenant_rows", "\0\0\0\x01sessions\0key"));
+        assert!(!is_kept("future", "key") && !is_kept("tenant_rows", "\0\0\0\x01other\0key"));
         assert!(!is_kept("node", "secret") && !is_kept("node", "producers-key"));
         assert!(!is_kept("security", "xname"));
         assert!(is_kept("rules", "connector a") && !is_kept("rules", "secrets/connector a"));

@@ -43,7 +43,7 @@ pub(crate) enum StepKind {
 }
 
 /// The version of the layout. Lower ones are those of the development builds before version 0.1.0.
-pub(crate) const VERSION: u8 = 5;
+pub(crate) const VERSION: u8 = 6;
 const BATCHES: &str = "batches";
 /// The size of each memtable in bytes. A column family has at most two.
 const MEMTABLE_BYTES: usize = 16 << 20;

@@ -6,9 +6,9 @@ use crate::engine::{LogId, Table};
 
 /// The table of the positions that writers commit together with records. Each key starts with the
 /// big-endian id under which the tenant knows the log.
-pub const BOOKMARKS_TABLE: Table = "checkpoints";
+pub const BOOKMARKS_TABLE: Table = "bookmarks";
 /// The table that stores the rows of all tenants.
-pub const ROWS: Table = "parts";
+pub const ROWS: Table = "tenant_rows";
 /// The number of bits of a log id that are local to the tenant.
 pub(crate) const LOG_BITS: u32 = 40;
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! log     n            -> tenant << 40 | n
-//! row     table, key   -> table "parts", [tenant: u32 BE][table][0][key]
+//! row     table, key   -> table "tenant_rows", [tenant: u32 BE][table][0][key]
 //! cursor  name         -> 't' [tenant: u32 BE][name]
 //! ```
 //!

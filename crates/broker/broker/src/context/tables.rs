@@ -55,15 +55,15 @@ macro_rules! tables {
 
 tables! {
     /// The catalog of streams, views, exchanges, queues and bindings.
-    CATALOG = "catalogue", None;
+    CATALOG = "catalog", None;
     /// Retained messages: key = exchange, 0, subject.
-    RETAINED = "last", None;
+    RETAINED = "retained", None;
     /// Durable sessions: key = session id.
     SESSIONS = "sessions", None;
     /// Durable subscriptions: key = session id, subscription number.
     SUBSCRIPTIONS = "subscriptions", None;
     /// Session state: key = session id, a key chosen by the protocol.
-    SESSION_STATE = "memory", None;
+    SESSION_STATE = "session_state", None;
     /// The claims of connections that can survive a failover: key = session name.
     CLAIMS = "claims", None;
     /// The connected clients that are owed a `disconnected` event: key = id of the connection.
@@ -81,7 +81,7 @@ tables! {
     /// The bookmarks of writers: key = log id, a key chosen by the writer.
     BOOKMARKS = storage::BOOKMARKS_TABLE, None;
     /// The offset after each bookmark value that is on disk: key = that of the bookmark.
-    BOOKMARK_ENDS = "checkpoint_ends", None;
+    BOOKMARK_ENDS = "bookmark_ends", None;
     /// The cleaner states of compaction: key = log id.
     COMPACTION = "compaction", None;
     /// The offsets at which views have had records: key = log id, filter.
@@ -97,7 +97,7 @@ tables! {
     /// Users, roles and quotas: key = kind, name.
     SECURITY = "security", Credentials;
     /// Resource owners: key = kind, name.
-    OWNERS = "makers", None;
+    OWNERS = "owners", None;
     /// The creators of bindings and dead-letter routes: key = kind, identity of the route.
     CREATORS = "creators", None;
     /// Bans: key = the banned user, client id or network.

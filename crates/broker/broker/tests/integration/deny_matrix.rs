@@ -299,7 +299,7 @@ fn is_denied(kinds: &[&str], more: &[&str], request: Request) -> bool {
     broker
         .request(conn(8), QueueRequest::Bind(binding(Exchange::SHARED, "quorum", filter("other"))));
     let definitions = |broker: &TestBroker| {
-        ["catalogue", "consumers", "security"].map(|table| broker.engine.scan(table, b"", 1000))
+        ["catalog", "consumers", "security"].map(|table| broker.engine.scan(table, b"", 1000))
     };
     // A lookup can give a view or the audit stream a row.
     let is_lookup = matches!(request, Request::Stream(StreamRequest::Describe { .. }));

@@ -181,7 +181,7 @@ fn will_survives_restarts_and_is_published_once() {
         assert!(broker.take(conn(9)).is_empty());
         broker.advance(Duration::from_millis(1));
         assert_eq!(broker.take(conn(9)), ["goodbye"]);
-        assert_eq!((wills(&broker), broker.engine.scan("last", &[], 9).len()), (0, 1));
+        assert_eq!((wills(&broker), broker.engine.scan("retained", &[], 9).len()), (0, 1));
         let mut broker = restarted(broker);
         broker.advance(Duration::from_secs(10));
         let again = broker.take_deliveries(conn(9));

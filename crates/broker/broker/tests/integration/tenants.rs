@@ -110,7 +110,7 @@ fn tenant_removal_kicks_clients_and_deletes_data() {
     broker.disconnect(ada);
     broker.disconnect(ben);
     assert!(broker.tenants.clear_removed().unwrap());
-    assert!(broker.engine.scan("parts", b"", 9).is_empty());
+    assert!(broker.engine.scan("tenant_rows", b"", 9).is_empty());
     broker.tenants.create("acme").unwrap();
     assert_eq!(broker.tenants.names("", 9).len(), 1);
     put_user(&broker, "ada", "acme");

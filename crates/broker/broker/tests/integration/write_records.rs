@@ -144,7 +144,7 @@ fn bookmark_lasts_as_long_as_the_records_of_its_stream() {
         let mut broker = broker.restarted();
         assert_eq!(bookmark(&mut broker, "copy").is_some(), durability == Durability::Durable);
         broker.request(conn(9), StreamRequest::Delete(name("copy")));
-        assert!(broker.engine.scan("checkpoints", b"", 1).is_empty());
+        assert!(broker.engine.scan("bookmarks", b"", 1).is_empty());
     }
 }
 

@@ -353,7 +353,7 @@ mod tests {
         for table in hosted.chain(crate::registry::coordinators()).map(|it| it.name()) {
             let of_tenant = [b"\0\0\0\x01", table.as_bytes(), b"\0key"].concat();
             assert!(redact_row(table, b"key", Bytes::new(), &mut omitted).is_some(), "{table}");
-            assert!(redact_row("parts", &of_tenant, Bytes::new(), &mut omitted).is_some());
+            assert!(redact_row("tenant_rows", &of_tenant, Bytes::new(), &mut omitted).is_some());
         }
     }
 }

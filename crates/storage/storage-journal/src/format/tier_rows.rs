@@ -1,7 +1,7 @@
 //! The rows that describe the object tier. They are ordinary table rows, so they are replicated.
 //!
 //! ```text
-//! table         key                    value, after [version: u8 = 2]
+//! table         key                    value, after [version: u8 = 3]
 //! tier          "epoch"                [namespace: u128][epoch: u32]
 //! tier          "origin"               the epoch from whose namespace the objects are being copied
 //! tier          "reserved"             [object: u64], the highest id whose upload has begun
@@ -40,7 +40,7 @@ const RESERVED_KEY: &[u8] = b"reserved";
 pub(crate) const OBJECTS: Table = "tier.objects";
 pub(crate) const EXTENTS: Table = "tier.extents";
 
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// The bit that distinguishes the id of an object from the id of a local file.
 const OBJECT_BIT: u64 = 1 << 63;
 

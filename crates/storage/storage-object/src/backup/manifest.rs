@@ -9,7 +9,7 @@ use storage_journal::files::data_file;
 use storage_journal::objects::{ObjectError, ObjectInfo};
 
 /// The version of the format. Lower ones are those of the development builds before version 0.1.0.
-pub(super) const VERSION: u32 = 7;
+pub(super) const VERSION: u32 = 8;
 /// The size of the parts of a file, before compression.
 pub(super) const PART_BYTES: usize = 16 << 20;
 
