@@ -9,6 +9,7 @@ use kafka_codec::messages::fetch_request::FetchPartition;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use kafka_codec::messages::{FetchRequest, FetchResponse};
 use kafka_codec::{ErrorCode, Records, Text, Uuid};
+use model::batch_header::{ATTRIBUTES_LOW_BYTE_AT, LENGTH_AT, LENGTH_FROM};
 
 use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
@@ -164,22 +165,18 @@ fn fill(result: &mut PartitionData, outcome: ReadOutcome, version: i16, read_com
 
 /// Returns `true` if any batch in `piece` is compressed with zstd.
 fn contains_zstd(piece: &Bytes) -> bool {
-    // The positions in the header of a record batch. Its length counts the bytes after that field.
-    const LENGTH_START: usize = 8;
-    const LENGTH_END: usize = 12;
-    const ATTRIBUTES_LOW_BYTE: usize = 22;
     const CODEC_MASK: u8 = 0x07;
     const ZSTD: u8 = 4;
 
     let mut rest = &piece[..];
-    while let Some(length) = rest.get(LENGTH_START..).and_then(|from| from.first_chunk().copied())
-        && let Some(attributes) = rest.get(ATTRIBUTES_LOW_BYTE)
+    while let Some(length) = rest.get(LENGTH_AT..).and_then(|from| from.first_chunk().copied())
+        && let Some(attributes) = rest.get(ATTRIBUTES_LOW_BYTE_AT)
     {
         if attributes & CODEC_MASK == ZSTD {
             return true;
         }
         let length = usize::try_from(i32::from_be_bytes(length)).unwrap_or(usize::MAX);
-        rest = rest.get(length.saturating_add(LENGTH_END)..).unwrap_or_default();
+        rest = rest.get(length.saturating_add(LENGTH_FROM)..).unwrap_or_default();
     }
     false
 }

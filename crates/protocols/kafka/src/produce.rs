@@ -19,6 +19,9 @@ use kafka_codec::messages::produce_response::{
 };
 use kafka_codec::messages::{ProduceRequest, ProduceResponse};
 use kafka_codec::{ErrorCode, Records, Text, Uuid};
+use model::batch_header::{
+    ATTRIBUTES_LOW_BYTE_AT, HEADER_BYTES, LENGTH_AT, LENGTH_FROM, MAGIC_AT, RECORD_COUNT_AT,
+};
 use model::record::Address;
 
 use crate::error;
@@ -143,22 +146,14 @@ fn build_append(
     Ok(Append { stream, partition: number, batch, transaction: None, ack_level })
 }
 
-/// Field positions in a version 2 record batch: `[base offset: i64][length: i32][leader epoch:
-/// i32][magic: i8][crc: u32][attributes: i16]...`. The length counts the bytes after the length
-/// field.
-const LENGTH_AT: usize = 8;
-const LENGTH_FIELD_END: usize = 12;
-const MAGIC_AT: usize = 16;
-const ATTRIBUTES_AT: usize = 21;
-const RECORD_COUNT_AT: usize = 57;
-const HEADER_BYTES: usize = 61;
+/// Bits and values in the low byte of the attributes of a record batch.
 const CODEC_MASK: u8 = 0x07;
 const ZSTD: u8 = 4;
 const CONTROL: u8 = 0x20;
 
 /// Returns `true` for a batch that has no records for applications, such as a transaction marker.
 pub(crate) fn is_control(batch: &Bytes) -> bool {
-    batch.get(ATTRIBUTES_AT + 1).is_some_and(|attributes| attributes & CONTROL != 0)
+    batch.get(ATTRIBUTES_LOW_BYTE_AT).is_some_and(|attributes| attributes & CONTROL != 0)
 }
 
 /// Returns the number of records in a batch. That of an invalid batch is only an estimate.
@@ -190,7 +185,7 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
             );
         }
     };
-    match batch.len().cmp(&LENGTH_FIELD_END.saturating_add(length)) {
+    match batch.len().cmp(&LENGTH_FROM.saturating_add(length)) {
         std::cmp::Ordering::Less => {
             return reject(
                 ErrorCode::CorruptMessage,
@@ -207,7 +202,7 @@ fn check_framing(batch: &Bytes, version: i16) -> Result<(), (ErrorCode, Text)> {
     }
 
     // The compression type is in the low byte of the attributes.
-    let attributes = batch.get(ATTRIBUTES_AT + 1).copied().unwrap_or_default();
+    let attributes = batch.get(ATTRIBUTES_LOW_BYTE_AT).copied().unwrap_or_default();
     let codec = attributes & CODEC_MASK;
     if codec > ZSTD || (codec == ZSTD && version < FIRST_WITH_ZSTD) {
         return reject(

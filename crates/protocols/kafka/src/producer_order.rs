@@ -20,16 +20,11 @@ use std::hash::BuildHasher;
 use broker_api::{Append, Outbox, RequestId, WriteRequest};
 use hashbrown::HashMap;
 use kafka_codec::ErrorCode;
+use model::batch_header::{BASE_SEQUENCE_AT, PRODUCER_EPOCH_AT, PRODUCER_ID_AT, RECORD_COUNT_AT};
 
 /// The number of partitions and producers from which a connection forgets those without a batch in
 /// flight.
 const SEQUENCES_MAX: usize = 4096;
-
-/// The positions of the producer's fields in the header of a record batch.
-const PRODUCER_ID_AT: usize = 43;
-const EPOCH_AT: usize = 51;
-const SEQUENCE_AT: usize = 53;
-const COUNT_AT: usize = 57;
 
 /// The errors of Produce after which a client sends the same batch again.
 const RETRIABLE: [ErrorCode; 10] = [
@@ -105,7 +100,7 @@ pub(crate) struct BatchTicket {
 
 /// Returns `true` if a batch has the first sequence number of its producer's epoch.
 pub(crate) fn begins_sequence(append: &Append) -> bool {
-    append.batch.get(SEQUENCE_AT..).is_some_and(|field| field.starts_with(&[0; 4]))
+    append.batch.get(BASE_SEQUENCE_AT..).is_some_and(|field| field.starts_with(&[0; 4]))
 }
 
 impl ProducerOrder {
@@ -232,9 +227,9 @@ fn parse(append: &Append) -> Option<BatchRange> {
         return None;
     }
 
-    let epoch = i16::from_be_bytes(*field(EPOCH_AT)?.first_chunk()?);
-    let sequence = i32::from_be_bytes(*field(SEQUENCE_AT)?.first_chunk()?);
-    let count = i32::from_be_bytes(*field(COUNT_AT)?.first_chunk()?);
+    let epoch = i16::from_be_bytes(*field(PRODUCER_EPOCH_AT)?.first_chunk()?);
+    let sequence = i32::from_be_bytes(*field(BASE_SEQUENCE_AT)?.first_chunk()?);
+    let count = i32::from_be_bytes(*field(RECORD_COUNT_AT)?.first_chunk()?);
     // Do not track an empty batch, whose retry would look like its successor. The broker rejects
     // it.
     if count <= 0 {

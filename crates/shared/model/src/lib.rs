@@ -15,6 +15,7 @@
 //! sharded   hash tables that grow in small steps
 //! packed    an ordered map with little overhead per entry
 //! sorted_set    a set with constant-time snapshots
+//! batch_header  the positions in the header of a record batch
 //! json_memory   the memory of parsed JSON
 //! log_throttle  a rate limit for log lines
 //! system_subjects  the subjects to which only the server publishes
@@ -22,6 +23,7 @@
 //!
 //! This crate contains no protocol packets, I/O, clocks or locks.
 
+pub mod batch_header;
 pub mod budget;
 pub mod counter;
 mod debug;

@@ -7,6 +7,7 @@ use broker_api::{
     RequestError, Retention, StreamDeclaration, StreamRequest, WriteRequest,
 };
 use bytes::{Bytes, BytesMut};
+use model::batch_header::{PRODUCER_ID_AT, RECORD_COUNT_AT};
 use model::record::DeliveryGuarantee::AtLeastOnce;
 use storage::batch;
 
@@ -15,7 +16,7 @@ use crate::publish::{append, describe, destroy, name, producer_batch, read_from,
 use crate::retention::{declaration, declare, visible};
 
 /// The position of the producer id, epoch and base sequence in a batch header.
-const PRODUCER: std::ops::Range<usize> = 43..57;
+const PRODUCER: std::ops::Range<usize> = PRODUCER_ID_AT..RECORD_COUNT_AT;
 
 /// Returns the append request of an idempotent producer.
 fn append_once(stream: &str, sequence: i32, value: &str) -> Request {

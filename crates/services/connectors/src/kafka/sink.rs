@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 use kafka_codec::messages::ProduceRequest;
 use kafka_codec::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_codec::{ApiKey, ErrorCode};
+use model::batch_header::{HEADER_BYTES, LENGTH_FROM, MAGIC_AT};
 use service::task::{InputRecord, Rejection, TaskError};
 use storage::batch::{self, BuiltBy, EncodedRecord, put_varint};
 use tokio::time::Instant;
@@ -66,12 +67,8 @@ pub(crate) async fn probe_sink(
 
 /// Returns the header of a batch of version 2 without records, whose checksum is invalid.
 fn empty_batch() -> Bytes {
-    const HEADER_BYTES: usize = 61;
-    const LENGTH_END: usize = 12;
-    const MAGIC_AT: usize = 16;
-
     let mut header = vec![0; HEADER_BYTES];
-    header[LENGTH_END - 1] = (HEADER_BYTES - LENGTH_END) as u8;
+    header[LENGTH_FROM - 1] = (HEADER_BYTES - LENGTH_FROM) as u8;
     header[MAGIC_AT] = 2;
     header.into()
 }

@@ -18,6 +18,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes};
+use model::batch_header;
 use model::subject::Subject;
 use storage::state::Extent;
 use storage::state::mutation::{BatchMeta, BatchRef, LogRow, Mutation};
@@ -35,8 +36,7 @@ const DATA_HEADER_BYTES: usize = 34;
 const CODEC_AT: usize = 20;
 const PAYLOAD_LENGTH_AT: usize = 30;
 
-/// The low byte of a record batch's attributes, and its bits that name the compression codec.
-const BATCH_ATTRIBUTES_AT: usize = 22;
+/// The bits of a record batch's attributes that name the compression codec.
 const BATCH_CODEC_MASK: u8 = 0b111;
 
 /// The encoded sizes of list items.
@@ -63,7 +63,7 @@ pub(crate) fn put_batch(
     // Fill in the codec and the payload length, for which zeros were written above.
     let length = out.len() - start - DATA_HEADER_BYTES;
     let length = u32::try_from(length).expect("a frame is at most 264 MiB");
-    let attributes = out.get(start + DATA_HEADER_BYTES + BATCH_ATTRIBUTES_AT);
+    let attributes = out.get(start + DATA_HEADER_BYTES + batch_header::ATTRIBUTES_LOW_BYTE_AT);
     let codec = attributes.copied().unwrap_or_default() & BATCH_CODEC_MASK;
     crate::format::frame::put(out, start + CODEC_AT, &[codec]);
     crate::format::frame::put(out, start + PAYLOAD_LENGTH_AT, &length.to_le_bytes());

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::batch_header;
 use storage::batch::BatchHeader;
 use storage::state::State;
 
@@ -31,8 +32,6 @@ const LOST_CHECKPOINT_BYTES: u64 = 1 << 31;
 /// The size that is assumed for a lost segment even if a smaller one is configured, because a
 /// segment can exceed that size by one group.
 const SEGMENT_BYTES_MIN: u64 = 64 << 20;
-/// The position in a record batch from which its checksum applies.
-const BATCH_CRC_FROM: usize = 21;
 
 /// What a replay has determined about the WAL.
 #[derive(Debug)]
@@ -504,6 +503,6 @@ fn with_damaged_records(bytes: &Bytes, range: Range<usize>, seed: u32) -> Option
     let header = BatchHeader::decode(&payload).ok()?;
     let is_same_batch =
         header.base == meta.base && u64::from(header.last_delta) == meta.last - meta.base;
-    let is_damaged = crc32c::crc32c(payload.get(BATCH_CRC_FROM..)?) != header.crc;
+    let is_damaged = crc32c::crc32c(payload.get(batch_header::CRC_FROM..)?) != header.crc;
     (is_same_batch && is_damaged).then_some(Frame { at: range.start, ..frame })
 }

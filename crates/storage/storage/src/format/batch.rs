@@ -1,24 +1,20 @@
 //! Kafka's record batch v2, the only stored record format (ADR 5): parsing, validation and
 //! building.
 //!
-//! ```text
-//!  0 [base offset: i64][length: i32][leader epoch: i32]    patched by the log, outside the CRC
-//! 16 [magic: i8 = 2][crc: u32]                             crc32c over 21..
-//! 21 [attributes: i16][last offset delta: i32]
-//! 27 [base timestamp: i64][max timestamp: i64]
-//! 43 [producer id: i64][producer epoch: i16][base sequence: i32]
-//! 57 [records: i32]
-//! 61 records, compressed as one block
-//! ```
+//! [`model::batch_header`] has the layout. The log patches the base offset and the leader epoch,
+//! which the checksum does not cover.
 //!
-//! All integers are big-endian, and `length` counts from byte 12. Attribute bits 0 to 2 are the
-//! codec, 3 is log append time, 4 transactional, 5 control and 6 delete horizon. Bit 7 is a
-//! RobustMQ extension: it marks a batch that the broker built, whose `robust.` headers can be
-//! trusted. Clients must not set bit 3 or bits 5 to 15.
+//! Attribute bits 0 to 2 are the codec, 3 is log append time, 4 transactional, 5 control and 6 delete
+//! horizon. Bit 7 is a RobustMQ extension: it marks a batch that the broker built, whose `robust.`
+//! headers can be trusted. Clients must not set bit 3 or bits 5 to 15.
 
 use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
+use model::batch_header::{
+    BASE_OFFSET_AT, CRC_AT, CRC_FROM, LEADER_EPOCH_AT, LENGTH_AT, LENGTH_FROM, MAGIC_AT,
+    MAX_TIMESTAMP_AT,
+};
 
 use crate::engine::Producer;
 use crate::format::compression::{Codec, DecodeError, DecodeLimits};
@@ -37,9 +33,8 @@ pub use iter::{
     EncodedRecord, IndexedRecords, RecordView, is_compressed, put_varint, record, records,
     records_within, tails, tails_within,
 };
+pub use model::batch_header::HEADER_BYTES;
 
-/// The size of the batch header in bytes.
-pub const HEADER_BYTES: usize = 61;
 /// The attribute bit that marks a batch built by the broker.
 pub const BROKER_BUILT: i16 = 0x80;
 
@@ -49,15 +44,7 @@ const CODEC_BITS: i16 = 0x07;
 const LOG_APPEND_TIME: i16 = 0x08;
 const CONTROL: i16 = 0x20;
 const TRANSACTIONAL: i16 = 0x10;
-/// The first byte covered by the CRC.
-const CRC_FROM: usize = 21;
-/// The first byte counted by the `length` field.
-const LENGTH_FROM: usize = 12;
 
-/// The position of the magic byte, which is the format version.
-const MAGIC_AT: usize = 16;
-/// The position of the highest timestamp.
-const MAX_TIMESTAMP_AT: usize = 35;
 /// The space for the key and the headers of a record whose value has the maximum size.
 const RECORD_METADATA_BYTES: usize = 64 << 10;
 /// The estimated memory of a decoded record and of a decoded header, without their contents.
@@ -270,7 +257,7 @@ impl BatchHeader {
 
 /// Returns the total size of the batch at the start of `bytes`, according to its length field.
 pub fn length(bytes: &[u8]) -> Option<usize> {
-    let field = bytes.get(8..12)?.try_into().ok()?;
+    let field = bytes.get(LENGTH_AT..LENGTH_FROM)?.try_into().ok()?;
     usize::try_from(i32::from_be_bytes(field)).ok()?.checked_add(LENGTH_FROM)
 }
 
@@ -418,10 +405,10 @@ const LEADER_EPOCH: i32 = 0;
 ///
 /// Fields that do not fit in `bytes` are skipped.
 pub fn patch(bytes: &mut [u8], base: u64) {
-    if let Some(field) = bytes.get_mut(..8) {
+    if let Some(field) = bytes.get_mut(BASE_OFFSET_AT..LENGTH_AT) {
         field.copy_from_slice(&base.to_be_bytes());
     }
-    if let Some(field) = bytes.get_mut(12..16) {
+    if let Some(field) = bytes.get_mut(LEADER_EPOCH_AT..MAGIC_AT) {
         field.copy_from_slice(&LEADER_EPOCH.to_be_bytes());
     }
 }
@@ -431,7 +418,7 @@ pub fn patch(bytes: &mut [u8], base: u64) {
 /// A slice that is too short to contain the checksum is left unchanged.
 pub fn reseal(bytes: &mut [u8]) {
     if let Some(crc) = crc(bytes)
-        && let Some(field) = bytes.get_mut(17..CRC_FROM)
+        && let Some(field) = bytes.get_mut(CRC_AT..CRC_FROM)
     {
         field.copy_from_slice(&crc.to_be_bytes());
     }

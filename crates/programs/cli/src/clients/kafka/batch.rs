@@ -8,6 +8,9 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::batch_header::{
+    BASE_TIMESTAMP_AT, CRC_FROM, HEADER_BYTES, LENGTH_FROM, RECORD_COUNT_AT,
+};
 
 use crate::clients::error::ClientError;
 
@@ -15,12 +18,10 @@ use crate::clients::error::ClientError;
 const CODEC: i16 = 0b111;
 /// Attribute bit that marks a control batch.
 const CONTROL: i16 = 1 << 5;
-/// Size of the base offset and the length, which the length does not count.
-const PREFIX_BYTES: usize = 12;
 /// Size of the leader epoch, the magic byte and the checksum, which the checksum does not cover.
-const UNCHECKED_BYTES: usize = 9;
+const UNCHECKED_BYTES: usize = CRC_FROM - LENGTH_FROM;
 /// Size of the rest of the header, from the attributes to the number of records.
-const CHECKED_HEADER_BYTES: usize = 40;
+const CHECKED_HEADER_BYTES: usize = HEADER_BYTES - CRC_FROM;
 
 /// A record batch that is being filled.
 #[derive(Debug, Default)]
@@ -68,7 +69,7 @@ impl Batch {
         tail.put_slice(&self.records);
 
         let length = UNCHECKED_BYTES + tail.len();
-        let mut batch = BytesMut::with_capacity(PREFIX_BYTES + length);
+        let mut batch = BytesMut::with_capacity(LENGTH_FROM + length);
         batch.put_i64(0); // Base offset
         batch.put_i32(i32::try_from(length).unwrap_or(i32::MAX));
         batch.put_i32(-1); // No leader epoch
@@ -132,7 +133,7 @@ fn records(
     let last_offset_delta = batch.get_i32();
     let end = base_offset + i64::from(last_offset_delta) + 1;
     // Skip both timestamps and the producer id, epoch and base sequence.
-    batch.advance(30);
+    batch.advance(RECORD_COUNT_AT - BASE_TIMESTAMP_AT);
     let count = batch.get_i32();
 
     if attributes & CONTROL != 0 {

@@ -12,6 +12,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use model::batch_header::{BASE_OFFSET_AT, BASE_TIMESTAMP_AT, CRC_AT, CRC_FROM, MAX_TIMESTAMP_AT};
 use storage::batch;
 use zstd::bulk::{Compressor, Decompressor};
 
@@ -31,11 +32,6 @@ const SKIPPED_BLOCKS_MAX: u32 = 30;
 /// A codec gains little in a smaller batch, so a block of such batches can still shrink.
 const COMPRESSED_BATCH_BYTES_MIN: usize = 4 << 10;
 
-/// The positions of the fields in the header of a batch. The checksum covers all bytes after it.
-const BASE_OFFSET_AT: usize = 0;
-const CRC_AT: usize = 17;
-const BASE_TIMESTAMP_AT: usize = 27;
-const MAX_TIMESTAMP_AT: usize = 35;
 /// The checksum of a larger batch is stored, because it is a small part and takes longer to compute.
 const SMALL_BATCH_BYTES: usize = 1 << 10;
 
@@ -213,7 +209,7 @@ fn add(batch: &mut [u8], at: usize, reference: u64) -> u64 {
 /// Turns the valid checksum of a small batch into zero, and back. An invalid one stays invalid.
 fn toggle_crc(batch: &mut [u8]) {
     if batch.len() <= SMALL_BATCH_BYTES {
-        let computed = crc32c::crc32c(&batch[CRC_AT + size_of::<u32>()..]);
+        let computed = crc32c::crc32c(&batch[CRC_FROM..]);
         let stored = u32::from_be_bytes(*field(batch, CRC_AT));
         *field(batch, CRC_AT) = (stored ^ computed).to_be_bytes();
     }
