@@ -15,7 +15,7 @@ use model::budget::MemoryAccount;
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
-use security::{Action, Identity, Permissions};
+use security::{Action, Denial, Identity, Permissions};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind};
@@ -189,20 +189,20 @@ impl RequestContext<'_> {
     }
 
     /// Records a denied request in the audit log and in the history of its client.
-    pub(crate) fn deny(&self, conn: ConnId, action: String) {
+    pub(crate) fn deny(&self, conn: ConnId, denial: Denial) {
         let principal = self.shared.authorizer.principal(conn);
         let permissions = self.shared.authorizer.permissions(conn);
-        let event = self.audit_event_of(conn, AuditKind::Denial, action);
-        self.shared.record_denial(principal.as_deref(), &permissions, event);
+        let event = self.audit_event_of(conn, AuditKind::Denial, denial.to_string());
+        self.shared.record_denial(principal.as_deref(), &permissions, &denial, event);
     }
 
     /// Calls [`Self::deny`] or [`Self::deny_attach`], as the request requires.
     #[cold]
-    pub(crate) fn deny_request(&self, conn: ConnId, request: &Request, action: String) {
+    pub(crate) fn deny_request(&self, conn: ConnId, request: &Request, denial: Denial) {
         if let Request::Session(SessionRequest::Attach(attach)) = request {
-            self.deny_attach(conn, &attach.name, RefusalCause::NotAllowed, action);
+            self.deny_attach(conn, &attach.name, RefusalCause::NotAllowed, denial);
         } else {
-            self.deny(conn, action);
+            self.deny(conn, denial);
         }
     }
 
@@ -212,10 +212,14 @@ impl RequestContext<'_> {
         conn: ConnId,
         name: &[u8],
         refusal: RefusalCause,
-        action: String,
+        denial: Denial,
     ) {
-        self.record_refusal(conn, name, refusal, &action);
-        self.record(conn, AuditKind::Denial, action, String::new());
+        let label = self.shared.label(conn);
+        let user = label.user().unwrap_or_default();
+        let kind = HistoryEventKind::Refused(refusal);
+        let event = HistoryEvent::of_denial(kind, self.now.unix_ms, user, &denial);
+        self.shared.add_refusal(conn, name, event);
+        self.record(conn, AuditKind::Denial, denial.to_string(), String::new());
     }
 
     /// Records in the history of the client `name` that its connection is not accepted.
@@ -272,11 +276,12 @@ impl RequestContext<'_> {
         &self,
         principal: &Option<Arc<Principal>>,
         address: Option<IpAddr>,
-        action: String,
+        denial: Denial,
     ) {
-        let event = self.audit_event(AuditKind::Denial, principal.as_deref(), address, action);
+        let event =
+            self.audit_event(AuditKind::Denial, principal.as_deref(), address, denial.to_string());
         let permissions = self.shared.authorizer.permissions_of(principal);
-        self.shared.record_denial(principal.as_deref(), &permissions, event);
+        self.shared.record_denial(principal.as_deref(), &permissions, &denial, event);
     }
 
     /// Records in the audit log that a client changes the object `name`. Call it before the change is
@@ -546,8 +551,8 @@ impl Context for RequestContext<'_> {
     fn authorize_queued(&mut self, conn: ConnId, message: &Message) -> bool {
         match self.shared.authorizer.check_queued(conn, message, &mut self.turn_steps) {
             Ok(()) => true,
-            Err(denied_action) => {
-                self.deny(conn, denied_action);
+            Err(denial) => {
+                self.deny(conn, denial);
                 false
             }
         }

@@ -12,7 +12,7 @@ use crate::framing::Target;
 
 /// The version of the protocol. It no longer changes, because nodes with different versions could
 /// not run together. A change that older nodes cannot ignore needs a feature level (ADR 121).
-pub(crate) const VERSION: u32 = 5;
+pub(crate) const VERSION: u32 = 6;
 
 /// The cost of the requests that one connection can have on the way to their execution.
 pub(crate) const CONNECTION_WINDOW: usize = 1 << 20;

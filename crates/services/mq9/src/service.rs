@@ -11,7 +11,7 @@ use broker_api::ServiceCall;
 use futures_util::future::BoxFuture;
 use model::record::Record;
 use model::render;
-use security::{Action, ResourceKind};
+use security::{Action, Denial, ResourceKind};
 use service::{Caller, MemoryCharge, Service, ServiceContext};
 use tokio::sync::watch;
 
@@ -182,7 +182,8 @@ impl Mq9 {
             return Ok(());
         }
 
-        self.context.audit_denial(caller, format!("publish subject {subject}"));
+        let denial = Denial::lacks(Action::Publish, ResourceKind::Subject, subject.to_string());
+        self.context.audit_denial(caller, denial);
         Err(Error::new(
             ErrorKind::Denied,
             format!("permission denied: cannot publish to $mq9.AI.{operation}"),

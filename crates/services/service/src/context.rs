@@ -9,7 +9,7 @@ use bytes::Bytes;
 use driver::{LocalClient, LocalClients};
 use futures_util::future::BoxFuture;
 use model::system_subjects::AdminSubject;
-use security::{Identity, ResourceKind};
+use security::{Denial, Identity, ResourceKind};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -237,9 +237,9 @@ impl ServiceContext {
     }
 
     /// Records a denied action, such as `consume mailbox orders`, in the tenant's audit log.
-    pub fn audit_denial(&self, caller: &Caller, action: String) {
+    pub fn audit_denial(&self, caller: &Caller, denial: Denial) {
         if let Some(broker) = self.tenants.broker(&caller.tenant) {
-            broker.audit_denial(caller, action, now_ms());
+            broker.audit_denial(caller, denial, now_ms());
         }
     }
 

@@ -14,6 +14,7 @@
 //! quota          resource and rate limits of users, roles and tenants
 //! policy         all users and roles; resolves an identity to its permissions
 //! permissions    the compiled permissions of one client, checked on every request
+//! denial         the reason why a request is denied
 //! rule           one compiled grant, and the limit on the work of one check
 //! compiler       the rules and stream filters that the clients of a tenant share
 //! copies         extends denies to the subjects of the server's own copies
@@ -35,6 +36,7 @@ mod compiler;
 mod copies;
 mod cost;
 mod credential;
+mod denial;
 mod edit;
 mod generated;
 mod grant;
@@ -62,6 +64,7 @@ pub use cost::CheckCost;
 pub use credential::{
     Credential, CredentialError, Mechanism, SALT_BYTES, SCRAM_ITERATIONS, check_new_password,
 };
+pub use denial::Denial;
 pub use edit::Edit;
 pub use generated::{generated_secret, is_generated_secret};
 pub use grant::{Action, Actions, DEFAULT_TENANT, Effect, Grant, GrantError, ResourceKind};

@@ -32,7 +32,7 @@ use model::render;
 use model::sharded::ShardedMap;
 use model::subject::Subject;
 use security::{
-    AccessPolicy, Action, Bans, CheckCost, Grantee, Identity, Origin, Permissions,
+    AccessPolicy, Action, Bans, CheckCost, Denial, Grantee, Identity, Origin, Permissions,
     PermissionsCompiler, Quota, ResourceKind,
 };
 
@@ -587,7 +587,7 @@ impl Authorizer {
         conn: ConnId,
         message: &Message,
         steps: &mut TurnSteps,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if !self.any_consume_deny.load(Ordering::Acquire) {
             return Ok(());
         }

@@ -4,7 +4,7 @@
 //! on the way to the data overrides it. Denies for streams need no check here, because they are
 //! compiled into denies for the streams' subjects.
 //!
-//! Every check returns the denied permission, as text for the audit log.
+//! Every check returns the denied permission.
 
 use broker_api::{BindTarget, Binding, Message};
 use bytes::Bytes;
@@ -12,9 +12,9 @@ use catalog::Catalog;
 use hashbrown::HashSet;
 use model::filter::Filter;
 use model::record::{Address, Exchange};
-use security::{Action, Permissions, ResourceKind, Symbol};
+use security::{Action, Denial, Permissions, ResourceKind, Symbol};
 
-use super::permissions::{describe_permission, grant_name, resource_of, symbols};
+use super::permissions::{grant_name, lacks_permission, resource_of, symbols};
 use crate::routing::bindings::{declared_name, exchange_named};
 use crate::routing::groups::shared_queue_filter;
 
@@ -52,9 +52,9 @@ pub(crate) fn check_name(
     action: Action,
     kind: ResourceKind,
     name: &[u8],
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let is_denied = permissions.denies(action, kind, &grant_name(kind, name));
-    if is_denied { Err(describe_permission(action, kind, name)) } else { Ok(()) }
+    if is_denied { Err(lacks_permission(action, kind, name)) } else { Ok(()) }
 }
 
 /// Returns `true` if a filter names the replies that wait for the link of a site, and the client is not
@@ -86,15 +86,15 @@ pub(crate) fn check_filter(
     permissions: &Permissions,
     action: Action,
     filter: &Filter,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     match overlapping_deny(permissions, action, filter) {
-        Some(_) => Err(describe_filter(action, filter)),
+        Some(_) => Err(lacks_filter(action, filter)),
         None => Ok(()),
     }
 }
 
-fn describe_filter(action: Action, filter: &Filter) -> String {
-    describe_permission(action, ResourceKind::Subject, filter.to_string().as_bytes())
+fn lacks_filter(action: Action, filter: &Filter) -> Denial {
+    lacks_permission(action, ResourceKind::Subject, filter.to_string().as_bytes())
 }
 
 /// Checks a subscription, which is denied if it can receive nothing. A member of the group with the
@@ -103,11 +103,11 @@ pub(crate) fn check_subscription(
     permissions: &Permissions,
     filter: &Filter,
     group: Option<&Bytes>,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     if let Some(admin) = model::system_subjects::AdminSubject::of_filter(filter)
         && !permissions.allows(Action::Describe, ResourceKind::Admin, admin.area.as_bytes())
     {
-        return Err(format!("describe admin {}", admin.area));
+        return Err(Denial::lacks(Action::Describe, ResourceKind::Admin, admin.area));
     }
 
     if let Some(group) = group {
@@ -120,7 +120,7 @@ pub(crate) fn check_subscription(
 
     let is_denied = permissions.has_deny(Action::Consume, ResourceKind::Subject)
         && permissions.denies_all_subjects(Action::Consume, &symbols(filter));
-    if is_denied { Err(describe_filter(Action::Consume, filter)) } else { Ok(()) }
+    if is_denied { Err(lacks_filter(Action::Consume, filter)) } else { Ok(()) }
 }
 
 /// Checks an action on a queue. The queue of a shared subscription also stands for its subjects.
@@ -128,7 +128,7 @@ pub(crate) fn check_queue(
     permissions: &Permissions,
     action: Action,
     queue: &Bytes,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     check_name(permissions, action, ResourceKind::Queue, queue)?;
     if !permissions.has_any_deny(ResourceKind::Subject) {
         return Ok(());
@@ -151,7 +151,7 @@ pub(crate) fn check_address(
     permissions: &Permissions,
     action: Action,
     address: &Address,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     match (address, resource_of(address)) {
         (Address::Queue(name), _) => check_queue(permissions, action, name),
         (Address::Subject(..), Some((kind, name))) => check_name(permissions, action, kind, name),
@@ -161,7 +161,7 @@ pub(crate) fn check_address(
 
 /// Checks the consumption of a message from a queue: its address, and for a dead letter also its
 /// earlier addresses and queues.
-pub(crate) fn check_message(permissions: &Permissions, message: &Message) -> Result<(), String> {
+pub(crate) fn check_message(permissions: &Permissions, message: &Message) -> Result<(), Denial> {
     check_address(permissions, Action::Consume, &message.address)?;
     let subject = message.subject().map(|subject| subject.as_bytes());
     if let Some(birth) = subject.and_then(model::system_subjects::birth_of) {
@@ -171,7 +171,7 @@ pub(crate) fn check_message(permissions: &Permissions, message: &Message) -> Res
 }
 
 /// Checks the consumption of the addresses and queues that a dead letter has passed.
-pub(crate) fn check_deaths(permissions: &Permissions, message: &Message) -> Result<(), String> {
+pub(crate) fn check_deaths(permissions: &Permissions, message: &Message) -> Result<(), Denial> {
     let deaths = message.record.properties.iter().flat_map(|properties| &properties.deaths);
     for death in deaths {
         check_queue(permissions, Action::Consume, &death.queue)?;
@@ -182,7 +182,7 @@ pub(crate) fn check_deaths(permissions: &Permissions, message: &Message) -> Resu
 
 /// Checks the routing key of a message for a declared exchange. On the shared exchange, a condition
 /// on keys is a deny for subjects.
-pub(crate) fn check_routing_key(permissions: &Permissions, to: &Address) -> Result<(), String> {
+pub(crate) fn check_routing_key(permissions: &Permissions, to: &Address) -> Result<(), Denial> {
     let Address::Subject(exchange, _) = to else { return Ok(()) };
     check_routing_key_in(permissions, exchange, to)
 }
@@ -192,15 +192,15 @@ pub(crate) fn check_routing_key_in(
     permissions: &Permissions,
     exchange: &Exchange,
     to: &Address,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let Address::Subject(_, subject) = to else { return Ok(()) };
     let Some(name) = declared_name(exchange) else { return Ok(()) };
     let key = || subject.as_bytes().iter().map(|byte| Symbol::Byte(*byte)).collect();
     if !permissions.denies_key(Action::Publish, name, key) {
         return Ok(());
     }
-    let required = describe_permission(Action::Publish, ResourceKind::Exchange, name);
-    Err(format!("{required} with the key {subject}"))
+    let exchange = String::from_utf8_lossy(name).into_owned();
+    Err(Denial::ExchangeKey { action: Action::Publish, exchange, key: subject.to_string() })
 }
 
 /// Checks the key of a binding from a declared exchange.
@@ -208,17 +208,17 @@ pub(crate) fn check_binding_key(
     permissions: &Permissions,
     source: &Exchange,
     filter: &Filter,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let Some(name) = declared_name(source) else { return Ok(()) };
     if !permissions.denies_key(Action::Consume, name, || symbols(filter)) {
         return Ok(());
     }
-    let required = describe_permission(Action::Consume, ResourceKind::Exchange, name);
-    Err(format!("{required} with the key {filter}"))
+    let exchange = String::from_utf8_lossy(name).into_owned();
+    Err(Denial::ExchangeKey { action: Action::Consume, exchange, key: filter.to_string() })
 }
 
 /// Checks both ends of a binding.
-pub(crate) fn check_binding(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+pub(crate) fn check_binding(permissions: &Permissions, binding: &Binding) -> Result<(), Denial> {
     check_exchange(permissions, Action::Consume, &binding.source, &binding.filter)?;
     match &binding.target {
         BindTarget::Queue(name) => check_queue(permissions, Action::Publish, name),
@@ -234,7 +234,7 @@ pub(crate) fn check_exchange(
     action: Action,
     exchange: &Exchange,
     filter: &Filter,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     match declared_name(exchange) {
         Some(name) => check_name(permissions, action, ResourceKind::Exchange, name),
         None => check_filter(permissions, action, filter),
@@ -247,7 +247,7 @@ pub(crate) fn check_queue_sources(
     catalog: &Catalog,
     permissions: &Permissions,
     queue: &Bytes,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     check_queue(permissions, Action::Consume, queue)?;
     let target = BindTarget::Queue(queue.clone());
     if permissions.has_deny(Action::Consume, ResourceKind::Subject) {
@@ -267,7 +267,7 @@ pub(crate) fn check_exchange_sources(
     catalog: &Catalog,
     permissions: &Permissions,
     exchange: &[u8],
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     check_name(permissions, Action::Consume, ResourceKind::Exchange, exchange)?;
     check_upstream(catalog, permissions, BindTarget::Exchange(Bytes::copy_from_slice(exchange)))
 }
@@ -279,7 +279,7 @@ fn check_upstream(
     catalog: &Catalog,
     permissions: &Permissions,
     target: BindTarget,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     if !permissions.has_deny(Action::Consume, ResourceKind::Exchange) {
         return Ok(());
     }
@@ -291,9 +291,7 @@ fn check_upstream(
         for source in catalog.sources_of(&target) {
             pairs += 1;
             if pairs > UPSTREAM_PAIRS_MAX {
-                return Err(format!(
-                    "consume exchange: more than {UPSTREAM_PAIRS_MAX} bound exchanges to check"
-                ));
+                return Err(Denial::TooManyBindings(UPSTREAM_PAIRS_MAX));
             }
             // Only a declared exchange has a name that a deny for exchanges can match.
             if let Some(name) = declared_name(source)

@@ -9,7 +9,7 @@ use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
 use model::render;
 use model::subject::{INBOX, Subject};
-use security::{Action, Decision, FilterCoverage, Permissions, ResourceKind, Symbol};
+use security::{Action, Decision, Denial, FilterCoverage, Permissions, ResourceKind, Symbol};
 
 use super::denies::{check_queue, check_subscription, names_foreign_replies};
 use crate::routing::bindings::EXCHANGE_PREFIX;
@@ -143,23 +143,16 @@ pub(crate) fn grant_name(kind: ResourceKind, name: &[u8]) -> Cow<'_, [u8]> {
     if kind == ResourceKind::Queue { queue_label(name) } else { Cow::Borrowed(name) }
 }
 
-/// Formats a required permission in the syntax of grants.
-pub(crate) fn describe_permission(action: Action, kind: ResourceKind, name: &[u8]) -> String {
-    let name = grant_name(kind, name);
-    format!("{} {} {}", action.as_str(), kind.as_str(), String::from_utf8_lossy(&name))
+/// Returns the denial of a permission, with the [name](grant_name) that a grant needs.
+pub(crate) fn lacks_permission(action: Action, kind: ResourceKind, name: &[u8]) -> Denial {
+    Denial::lacks(action, kind, grant_name(kind, name))
 }
 
-/// Parses the result of [`describe_permission`]. Returns `None` for another text.
-pub(crate) fn parse_permission(text: &str) -> Option<(Action, ResourceKind, &[u8])> {
-    let (action, rest) = text.split_once(' ')?;
-    let (kind, name) = rest.split_once(' ')?;
-    Some((action.parse().ok()?, kind.parse().ok()?, name.as_bytes()))
-}
-
-/// Returns `true` if a grant gives a [described](describe_permission) permission. It serves only for
-/// reports, because the authorization of a request has further rules.
-pub(crate) fn has_grant_for(permissions: &Permissions, described: &str) -> bool {
-    let Some((action, kind, name)) = parse_permission(described) else { return false };
+/// Returns `true` if a grant gives the permission that a denial lacks. It serves only for reports,
+/// because the authorization of a request has further rules.
+pub(crate) fn has_grant_for(permissions: &Permissions, denial: &Denial) -> bool {
+    let Denial::Lacks { action, kind, ref name } = *denial else { return false };
+    let name = name.as_bytes();
     match (action, kind) {
         (_, ResourceKind::Stream) => has_stream_grant(permissions, action, name),
         (Action::Consume, ResourceKind::Subject) => has_subscription_grant(permissions, name),
@@ -294,12 +287,12 @@ pub(crate) fn symbols(filter: &Filter) -> Vec<Symbol> {
 }
 
 /// Checks that the permissions allow publishing to an address.
-pub(crate) fn check_publish_address(permissions: &Permissions, to: &Address) -> Result<(), String> {
+pub(crate) fn check_publish_address(permissions: &Permissions, to: &Address) -> Result<(), Denial> {
     match resource_of(to) {
         Some((kind, name))
             if is_reserved(kind, name) || !permissions.allows(Action::Publish, kind, name) =>
         {
-            Err(describe_permission(Action::Publish, kind, name))
+            Err(lacks_permission(Action::Publish, kind, name))
         }
         Some(_) | None => Ok(()),
     }
@@ -318,23 +311,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn described_permission_is_compared_with_grants_like_its_request() {
+    fn denial_is_compared_with_grants_like_its_request() {
+        let consume = |filter: &str| Denial::lacks(Action::Consume, ResourceKind::Subject, filter);
+        let describe = |queue: &str| Denial::lacks(Action::Describe, ResourceKind::Queue, queue);
         let cases = [
-            ("allow consume subject barn/*", "consume subject barn/#", false),
-            ("allow consume subject barn/*", "consume subject barn/door", true),
-            ("allow consume subject barn/**", "consume subject barn/#", true),
-            ("allow consume subject barn/**", "consume subject barn/+/#", true),
-            ("allow consume queue jobs", "describe queue jobs", true),
-            ("allow consume queue jobs", "describe queue mail", false),
+            ("allow consume subject barn/*", consume("barn/#"), false),
+            ("allow consume subject barn/*", consume("barn/door"), true),
+            ("allow consume subject barn/**", consume("barn/#"), true),
+            ("allow consume subject barn/**", consume("barn/+/#"), true),
+            ("allow consume queue jobs", describe("jobs"), true),
+            ("allow consume queue jobs", describe("mail"), false),
         ];
-        for (grant, described, expected) in cases {
+        for (grant, denial, expected) in cases {
             let identity = Identity {
                 builtin: false,
                 grants: vec![grant.parse().expect("a grant")].into(),
                 ..Identity::builtin("ada")
             };
             let permissions = AccessPolicy::default().permissions(&identity, b"pump");
-            assert_eq!(has_grant_for(&permissions, described), expected, "{grant}: {described}");
+            assert_eq!(has_grant_for(&permissions, &denial), expected, "{grant}: {denial}");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use broker_api::{
     ClientTraffic, DisconnectReason, MessageSummary, NegotiatedOptions, SessionOptions,
 };
+use security::Denial;
 use wire::{Decoder, Encoder, Wire};
 
 /// Maximum length of a text that a client has chosen, in bytes.
@@ -130,13 +131,17 @@ pub struct HistoryEvent {
     pub address: Option<IpAddr>,
     /// The user, or empty.
     pub user: String,
-    /// The denied action, the exceeded limit or the error, or empty.
-    pub detail: String,
-    /// Set for a denial whose `detail` is a permission that the grants of the client did not give.
+    /// The exceeded limit or the error, or empty.
+    pub(crate) detail: String,
+    /// The denial that has caused the event, with shortened names.
+    pub(crate) denial: Option<Box<Denial>>,
+    /// Set for the denial of a permission that the grants of the client did not give.
     pub(crate) missing_grant: Option<MissingGrant>,
 }
 
-encode_as_tuple!(HistoryEvent: kind, at_ms, span_ms, count, address, user, detail, missing_grant);
+encode_as_tuple!(
+    HistoryEvent: kind, at_ms, span_ms, count, address, user, detail, denial, missing_grant
+);
 
 impl HistoryEvent {
     pub(crate) fn new(kind: HistoryEventKind, at_ms: i64, user: &str, detail: &str) -> Self {
@@ -149,8 +154,32 @@ impl HistoryEvent {
             address: None,
             user,
             detail: shortened(detail),
+            denial: None,
             missing_grant: None,
         }
+    }
+
+    pub(crate) fn of_denial(
+        kind: HistoryEventKind,
+        at_ms: i64,
+        user: &str,
+        denial: &Denial,
+    ) -> Self {
+        let denial = Some(denial.shortened(TEXT_BYTES_MAX).into());
+        Self { denial, ..Self::new(kind, at_ms, user, "") }
+    }
+
+    /// Formats the denial, the exceeded limit or the error. The result is empty for other events.
+    pub fn detail_text(&self) -> String {
+        match &self.denial {
+            Some(denial) => shortened(&denial.to_string()),
+            None => self.detail.clone(),
+        }
+    }
+
+    /// Estimates the memory in bytes that the event owns outside of itself.
+    fn owned_memory(&self) -> usize {
+        self.user.len() + self.detail.len() + self.denial.as_deref().map_or(0, Denial::memory)
     }
 
     /// Returns the time of the first occurrence.
@@ -163,6 +192,7 @@ impl HistoryEvent {
             && self.address == earlier.address
             && self.user == earlier.user
             && self.detail == earlier.detail
+            && self.denial == earlier.denial
             && self.first_ms().abs_diff(earlier.at_ms) < REPEAT_MS
     }
 }
@@ -321,7 +351,7 @@ impl ClientRecord {
     /// Estimates the memory in bytes.
     pub(super) fn memory(&self) -> usize {
         let will = self.settings.as_ref().and_then(|settings| settings.will.as_ref());
-        let texts: usize = self.events.iter().map(|it| it.user.len() + it.detail.len()).sum();
+        let texts: usize = self.events.iter().map(HistoryEvent::owned_memory).sum();
         2 * size_of::<Self>()
             + self.traffic.memory()
             + will.map_or(0, |will| will.topic.len())

@@ -12,11 +12,11 @@ use broker_api::{
 use bytes::Bytes;
 use catalog::Catalog;
 use model::record::Address;
-use security::{Action, Decision, Permissions, ResourceKind};
+use security::{Action, Decision, Denial, Permissions, ResourceKind};
 
 use super::consumer::Consumer;
 use crate::auth::authorizer::Authorizer;
-use crate::auth::permissions::{describe_permission, is_inbox, resource_of};
+use crate::auth::permissions::{is_inbox, lacks_permission, resource_of};
 use crate::auth::principal::Principal;
 use crate::connections::ConnectionStates;
 use crate::context::Context;
@@ -45,7 +45,7 @@ pub(crate) fn check_consumer(
     consumer: &ConsumerName,
     config: &ConsumerConfig,
     is_creator: bool,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let has_limits_retention = || {
         let stream = catalog.stream(&consumer.stream);
         stream.is_none_or(|stream| stream.options.consumption == Consumption::Limits)
@@ -54,7 +54,7 @@ pub(crate) fn check_consumer(
         Decision::Allowed => {}
         Decision::NoMatch if is_creator && is_temporary(config) && has_limits_retention() => {}
         Decision::NoMatch | Decision::Denied => {
-            return Err(describe_permission(action, ResourceKind::Group, &consumer.name));
+            return Err(lacks_permission(action, ResourceKind::Group, &consumer.name));
         }
     }
 
@@ -70,13 +70,13 @@ pub(crate) fn check_inbox(
     client: Option<&Principal>,
     permissions: &Permissions,
     inbox: &Inbox,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let address = address_of(inbox);
     let Some((kind, name)) = resource_of(&address) else {
-        return Err(format!("deliver to the internal subject {}", inbox.subject));
+        return Err(Denial::InternalDelivery(inbox.subject.to_string()));
     };
     if crate::auth::permissions::is_reserved(kind, name) {
-        return Err(describe_permission(Action::Publish, kind, name));
+        return Err(lacks_permission(Action::Publish, kind, name));
     }
 
     // An explicit permission to consume the subject makes it count as the user's inbox, because
@@ -93,7 +93,7 @@ pub(crate) fn check_inbox(
     if counts_as_inbox && !authorizer.is_foreign_inbox_address(client, &address) {
         Ok(())
     } else {
-        Err(describe_permission(Action::Publish, kind, name))
+        Err(lacks_permission(Action::Publish, kind, name))
     }
 }
 

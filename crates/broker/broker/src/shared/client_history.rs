@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use broker_api::ConnId;
-use security::{Identity, Permissions};
+use security::{Denial, Identity, Permissions};
 use storage::{Engine, Op, WriteMode};
 
 use super::SharedState;
@@ -46,17 +46,18 @@ impl SharedState {
         self: &Arc<Self>,
         principal: Option<&Principal>,
         permissions: &Permissions,
-        denial: AuditEvent,
+        denial: &Denial,
+        audited: AuditEvent,
     ) {
-        let AuditEvent { unix_ms, user, client, address, action, .. } = &denial;
+        let AuditEvent { unix_ms, user, client, address, .. } = &audited;
         let event = HistoryEvent {
             // A grant can depend on the address, which the principal of a will still has.
             address: address.or_else(|| principal?.address),
-            missing_grant: missing_grant(principal, permissions, action),
-            ..HistoryEvent::new(HistoryEventKind::Denied, *unix_ms, user, action)
+            missing_grant: missing_grant(principal, permissions, denial),
+            ..HistoryEvent::of_denial(HistoryEventKind::Denied, *unix_ms, user, denial)
         };
         self.add_client_record(client, event.into());
-        self.record_audit(denial);
+        self.record_audit(audited);
     }
 
     /// Does the work that is due once per second.
@@ -158,10 +159,11 @@ impl SharedState {
 fn missing_grant(
     principal: Option<&Principal>,
     permissions: &Permissions,
-    action: &str,
+    denial: &Denial,
 ) -> Option<MissingGrant> {
+    let Denial::Lacks { name, .. } = denial else { return None };
     // The history shortens a long name. With a grant, another rule has caused the denial.
-    if action.len() > TEXT_BYTES_MAX || has_grant_for(permissions, action) {
+    if name.len() > TEXT_BYTES_MAX || has_grant_for(permissions, denial) {
         return None;
     }
 

@@ -12,14 +12,14 @@ use model::record::Exchange;
 use model::render;
 use model::subject::{SITE_REPLIES, Subject};
 use model::system_subjects::AdminSubject;
-use security::{Action, Decision, Permissions, ResourceKind};
+use security::{Action, Decision, Denial, Permissions, ResourceKind};
 use storage::LogId;
 
 use super::origins::{belongs_to_queue, denies_inputs, has_ancestor};
 use super::registry::stream_name;
 use crate::auth::denies::{self, overlapping_deny};
 use crate::auth::permissions::{
-    DeniedSubjects, MatchedBytes, PermissionChecks, STREAM_ACTIONS, describe_permission, symbols,
+    DeniedSubjects, MatchedBytes, PermissionChecks, STREAM_ACTIONS, lacks_permission, symbols,
 };
 use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 use crate::routing::target::{is_queue_stream, subject_of_stream};
@@ -95,9 +95,9 @@ impl<'a> Permit<'a> {
     }
 }
 
-/// A denied access. It contains the missing permission, as text for the audit log.
+/// A denied access. It contains the missing permission.
 #[derive(Debug)]
-pub(crate) struct Denied(pub(crate) String);
+pub(crate) struct Denied(pub(crate) Denial);
 
 impl From<Denied> for RequestError {
     fn from(_: Denied) -> Self {
@@ -153,7 +153,7 @@ pub(crate) fn authorize<'a>(
 
     match is_allowed {
         true => Ok(Permit(stream)),
-        false => Err(Denied(describe_permission(action, ResourceKind::Stream, name))),
+        false => Err(Denied(lacks_permission(action, ResourceKind::Stream, name))),
     }
 }
 
@@ -356,7 +356,7 @@ fn check_copy(
         denies::check_name(permissions, Action::Publish, ResourceKind::Subject, name)
             .map_err(Denied)
     } else {
-        Err(Denied(describe_permission(Action::Publish, ResourceKind::Subject, name)))
+        Err(Denied(lacks_permission(Action::Publish, ResourceKind::Subject, name)))
     }
 }
 

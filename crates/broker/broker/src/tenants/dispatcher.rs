@@ -17,7 +17,7 @@ use broker_api::{
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::MemoryAccount;
-use security::{Action, DEFAULT_TENANT, Identity, Permissions, RateLimit, ResourceKind};
+use security::{Action, DEFAULT_TENANT, Denial, Identity, Permissions, RateLimit, ResourceKind};
 
 use self::routers::RouterConnections;
 use super::{DEFAULT_TENANT_ID, TenantId, Tenants};
@@ -197,7 +197,7 @@ impl TenantDispatcher {
             && !self.is_in_own_tenant(conn)
             && !self.belongs_to_default_tenant(conn)
         {
-            let error = self.deny(now, conn, "administer the users of the server".to_owned());
+            let error = self.deny(now, conn, Denial::ServerUsers);
             reply_if_requested(sink, conn, request_id, Reply::Error(error));
             return;
         }
@@ -255,7 +255,7 @@ impl TenantDispatcher {
             return Ok(());
         }
         if !self.belongs_to_default_tenant(conn) {
-            return Err(self.deny(now, conn, "use another tenant".to_owned()));
+            return Err(self.deny(now, conn, Denial::OtherTenant));
         }
 
         let Some(principal) = principal.filter(|user| can_select_tenant(&policy, user, name))
@@ -295,9 +295,9 @@ impl TenantDispatcher {
     }
 
     /// Records a denial in the audit log, and returns its error.
-    fn deny(&self, now: Now, conn: ConnId, action: String) -> RequestError {
+    fn deny(&self, now: Now, conn: ConnId, denial: Denial) -> RequestError {
         let handle = self.handle(conn);
-        handle.broker.audit_denial(&handle.caller(conn), action, now.unix_ms);
+        handle.broker.audit_denial(&handle.caller(conn), denial, now.unix_ms);
         RequestError::PermissionDenied
     }
 
@@ -323,7 +323,7 @@ impl TenantDispatcher {
             .principal(conn)
             .is_some_and(|principal| authorizer.policy().has_tenant_grants(&principal.identity));
         if has_grants_elsewhere {
-            Err(self.deny(now, conn, format!("use tenant {name}")))
+            Err(self.deny(now, conn, Denial::Tenant(name.to_owned())))
         } else {
             Ok(())
         }
@@ -392,20 +392,25 @@ impl TenantDispatcher {
     #[cold]
     fn record_failed_selection(&self, now: Now, conn: ConnId, name: &[u8], error: &RequestError) {
         let name = String::from_utf8_lossy(name);
-        let (cause, detail) = if *error == RequestError::NotFound {
-            (RefusalCause::UnknownTenant, name.into_owned())
-        } else if *error == RequestError::PermissionDenied {
-            (RefusalCause::NotAllowed, format!("use tenant {name}"))
-        } else {
-            (RefusalCause::Limit, format!("tenant {name}: {error}"))
-        };
-
         let shared = &self.handle(conn).broker.shared;
         let label = shared.label(conn);
         if let Some(client) = label.client() {
             let user = label.user().unwrap_or_default();
-            let event =
-                HistoryEvent::new(HistoryEventKind::Refused(cause), now.unix_ms, user, &detail);
+            let refused = HistoryEventKind::Refused;
+            let event = if *error == RequestError::NotFound {
+                HistoryEvent::new(refused(RefusalCause::UnknownTenant), now.unix_ms, user, &name)
+            } else if *error == RequestError::PermissionDenied {
+                let denial = Denial::Tenant(name.into_owned());
+                HistoryEvent::of_denial(
+                    refused(RefusalCause::NotAllowed),
+                    now.unix_ms,
+                    user,
+                    &denial,
+                )
+            } else {
+                let detail = format!("tenant {name}: {error}");
+                HistoryEvent::new(refused(RefusalCause::Limit), now.unix_ms, user, &detail)
+            };
             shared.add_refusal(conn, client.as_bytes(), event);
         }
     }

@@ -225,8 +225,8 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
 }
 
 fn audit_denial(cx: &ApiContext, error: &ApiError) {
-    if let Some(action) = &error.denied_action {
+    if let Some(denial) = &error.denial {
         let caller = cx.with_handle(|handle, conn| handle.caller(conn));
-        cx.broker().audit_denial(&caller, action.clone(), driver::read_clocks().unix_ms);
+        cx.broker().audit_denial(&caller, denial.clone(), driver::read_clocks().unix_ms);
     }
 }

@@ -2,7 +2,7 @@
 
 use broker_api::CoordinatorCommand;
 use model::limits::Limits;
-use security::Action;
+use security::{Action, Denial, ResourceKind};
 
 /// An HTTP request.
 #[derive(Clone, Copy, Debug)]
@@ -35,20 +35,20 @@ pub struct ApiError {
     pub code: u32,
     /// The explanation.
     pub message: String,
-    /// The action that the caller lacks the permission for, as the audit log names it.
-    pub denied_action: Option<String>,
+    /// The permission that the caller lacks, for the audit log.
+    pub denial: Option<Denial>,
 }
 
 impl ApiError {
     /// Creates an error from Confluent's code and an explanation.
     pub fn new(code: u32, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), denied_action: None }
+        Self { code, message: message.into(), denial: None }
     }
 
     pub(super) fn denied(action: Action, name: &str) -> Self {
-        let action = format!("{} schema {name}", action.as_str());
-        let message = format!("permission denied: cannot {action}");
-        Self { code: 40301, message, denied_action: Some(action) }
+        let denial = Denial::lacks(action, ResourceKind::Schema, name);
+        let message = format!("permission denied: cannot {denial}");
+        Self { code: 40301, message, denial: Some(denial) }
     }
 
     /// Returns the error for a schema that is invalid or exceeds a limit.

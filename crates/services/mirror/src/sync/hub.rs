@@ -26,7 +26,7 @@ use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use model::record::Record;
 use model::subject::Subject;
-use security::{Action, ResourceKind};
+use security::{Action, Denial, ResourceKind};
 use serde::{Deserialize, Serialize};
 use service::task::{History, default_partition, is_recent};
 use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls, now_ms};
@@ -563,7 +563,8 @@ impl Hub {
         if caller.allows(Action::Publish, ResourceKind::Subject, subject.as_bytes()) {
             return Ok(());
         }
-        self.context.audit_denial(caller, format!("publish subject {subject}"));
+        let denial = Denial::lacks(Action::Publish, ResourceKind::Subject, subject.to_string());
+        self.context.audit_denial(caller, denial);
         Err(CopyError::other(format_args!(
             "permission denied: user {:?} cannot publish to {subject}; a site needs the grant \
              `allow publish subject {PREFIX}/SITE/**`",

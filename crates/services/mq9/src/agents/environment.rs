@@ -7,7 +7,7 @@ use std::time::Duration;
 use admin_api::RawJson;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use security::{Action, Decision, Identity, ResourceKind};
+use security::{Action, Decision, Denial, Identity, ResourceKind};
 use serde::{Deserialize, Serialize};
 use service::{Caller, MemoryCharge, ServiceContext, now_ms};
 use tokio::task::JoinHandle;
@@ -85,16 +85,17 @@ impl Environment {
     ) -> Result<()> {
         match permits(caller, action, resource, owner) {
             true => Ok(()),
-            false => Err(self.deny(caller, format!("{} agent {resource}", action.as_str()))),
+            false => Err(self.deny(caller, Denial::lacks(action, ResourceKind::Agent, resource))),
         }
     }
 
     /// Records a denied action in the audit log, and returns its error.
-    pub(super) fn deny(&self, caller: &Caller, mut action: String) -> Error {
+    pub(super) fn deny(&self, caller: &Caller, denial: Denial) -> Error {
+        let mut action = denial.to_string();
         action.truncate(action.floor_char_boundary(DENIAL_BYTES_MAX));
         let user = if caller.user().is_empty() { "anonymous" } else { &**caller.user() };
         let message = format!("permission denied: user {user} cannot {action}");
-        self.context.audit_denial(caller, action);
+        self.context.audit_denial(caller, denial);
         Error::new(ErrorKind::Denied, message)
     }
 

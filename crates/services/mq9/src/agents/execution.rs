@@ -20,6 +20,7 @@ use std::time::Duration;
 use admin_api::{AgentTask, TaskAnswer, TaskState, TaskStep, TaskTurn, TurnRole};
 use broker_api::is_delivered_alone;
 use futures_util::future::OptionFuture;
+use security::{Action, Denial, ResourceKind};
 use service::{Backoff, Caller, now_ms};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -408,7 +409,8 @@ impl Execution {
 
         // Check the permissions again, because they can have changed while the task was queued.
         if !env.context.refresh(&self.caller).is_some_and(|caller| assignee.accepts(&caller)) {
-            return Err(env.deny(&self.caller, format!("publish agent {}", assignee.resource)));
+            let denial = Denial::lacks(Action::Publish, ResourceKind::Agent, &assignee.resource);
+            return Err(env.deny(&self.caller, denial));
         }
         self.table.registry.check_mailbox_owner(&assignee.mailbox, &assignee.owner)?;
 

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use admin_api::{Agent, AgentQuery, AgentStatus, RawJson, Tool};
 use agent_search::Documents;
-use security::{Action, ResourceKind};
+use security::{Action, Denial, ResourceKind};
 use serde::{Deserialize, Serialize};
 use service::{Caller, now_ms};
 use tokio::sync::oneshot;
@@ -794,7 +794,8 @@ impl Registry {
             return Err(target.not_found());
         }
         let found = self.find(caller, Action::Publish, target)?;
-        Err(self.env.deny(caller, format!("publish mailbox {}", found.mailbox)))
+        let denial = Denial::lacks(Action::Publish, ResourceKind::Mailbox, &found.mailbox);
+        Err(self.env.deny(caller, denial))
     }
 
     /// Assigns a task to an agent with capacity, or else queues it. For a capability, offline agents

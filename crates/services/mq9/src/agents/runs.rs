@@ -9,7 +9,7 @@ use admin_api::{
     NewWorkflowRun, RawJson, RunInput, RunRetry, RunStep, RunStepData, StepState, TaskState,
     Workflow, WorkflowRun,
 };
-use security::{Action, Decision, ResourceKind};
+use security::{Action, Decision, Denial, ResourceKind};
 use service::{Caller, MemoryCharge, now_ms};
 use tokio::sync::{oneshot, watch};
 
@@ -300,7 +300,8 @@ impl Runs {
         if !is_starter(caller, &view.borrow().owner, &resource) {
             self.env.authorize(caller, action, &resource, "")?;
             if let Some(agent) = denied_agent(caller, action, &view.borrow()) {
-                return Err(self.env.deny(caller, format!("{} agent {agent}", action.as_str())));
+                let denial = Denial::lacks(action, ResourceKind::Agent, agent);
+                return Err(self.env.deny(caller, denial));
             }
         }
         Ok(view)
@@ -424,7 +425,8 @@ impl Runs {
         let decision =
             caller.permissions.decide(Action::Alter, ResourceKind::Agent, resource.as_bytes());
         if decision == Decision::Denied {
-            return Err(self.env.deny(caller, format!("alter agent {resource}")));
+            let denial = Denial::lacks(Action::Alter, ResourceKind::Agent, &resource);
+            return Err(self.env.deny(caller, denial));
         }
 
         let step = position(&view.borrow(), &step)?;

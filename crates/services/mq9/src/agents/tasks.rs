@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::{AgentTask, RawJson, TaskAnswer, TaskPage, TaskQuery, TaskStepResult};
-use security::Action;
+use security::{Action, Denial, ResourceKind};
 use service::{Caller, now_ms};
 use tokio::sync::{oneshot, watch};
 
@@ -266,7 +266,7 @@ impl Tasks {
             true => Ok(handle),
             false => Err(self
                 .env
-                .deny(caller, format!("{} agent {}", action.as_str(), parties.resource))),
+                .deny(caller, Denial::lacks(action, ResourceKind::Agent, &parties.resource))),
         }
     }
 
@@ -375,7 +375,7 @@ impl Tasks {
 
         let Some(assignee) = assignee.filter(|agent| has_secret && agent.owner == **caller.user())
         else {
-            return Err(self.env.deny(caller, format!("answer task {id}")));
+            return Err(self.env.deny(caller, Denial::Operation(format!("answer task {id}"))));
         };
         Ok(Assignment { active, assignee, current })
     }

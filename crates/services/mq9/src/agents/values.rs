@@ -14,7 +14,7 @@ use admin_api::RawJson;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use model::record::Record;
-use security::ResourceKind;
+use security::{Denial, ResourceKind};
 use serde::{Deserialize, Serialize};
 use service::{Caller, now_ms};
 use tokio::sync::Notify;
@@ -152,7 +152,8 @@ impl Values {
         // The caller needs a grant for agents, or must already own an object such as a task.
         let has_grant = caller.permissions.has_allow_beyond_describe(ResourceKind::Agent);
         if !has_grant && !usage.contains(caller.user()) {
-            return Err(self.env.deny(caller, "store a large value for an agent".to_owned()));
+            let denial = Denial::Operation("store a large value for an agent".to_owned());
+            return Err(self.env.deny(caller, denial));
         }
         if data.len() > CHUNK_BYTES {
             return Err(invalid(format!("a chunk has at most {CHUNK_BYTES} bytes")));
@@ -262,7 +263,7 @@ impl Values {
                 "read chunk {id} for this task, or it has expired; a worker sends the reply_to of \
                  its task, and another reader the task_id"
             );
-            return Err(self.env.deny(caller, action));
+            return Err(self.env.deny(caller, Denial::Operation(action)));
         }
         self.get(caller, id).await
     }
@@ -277,7 +278,8 @@ impl Values {
         let store = &self.env.store;
         let name = id.to_string();
         if !self.can_read(caller, id) {
-            return Err(self.env.deny(caller, format!("read chunk {id}, or it has expired")));
+            let denial = Denial::Operation(format!("read chunk {id}, or it has expired"));
+            return Err(self.env.deny(caller, denial));
         }
         self.stream.last(&store.client, &name).await?.map(|found| found.payload()).ok_or_else(
             || {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use admin_api::MailboxPriority as Priority;
 use broker_api::log_client;
-use security::{Action, Decision, ResourceKind};
+use security::{Action, Decision, Denial, ResourceKind};
 use service::{Caller, ServiceContext, now_ms};
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
@@ -249,7 +249,7 @@ impl Mailboxes {
     }
 
     fn deny(&self, caller: &Caller, action: Action, address: &str) -> Error {
-        let required = format!("{} mailbox {address}", action.as_str());
+        let required = Denial::lacks(action, ResourceKind::Mailbox, address);
         let message = format!("permission denied: this requires the grant `allow {required}`");
         self.store.context.audit_denial(caller, required);
         Error::new(ErrorKind::Denied, message)

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use model::budget::MemoryAccount;
 use model::log_throttle::LogThrottle;
-use security::{Action, ResourceKind};
+use security::{Action, Denial, ResourceKind};
 use service::{Caller, LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -276,7 +276,7 @@ impl Store {
             author.permissions.denies(action, ResourceKind::Mailbox, address.as_bytes())
         };
         let Some(author) = author.filter(is_denied) else { return Ok(()) };
-        let denied = format!("{} mailbox {address}", action.as_str());
+        let denied = Denial::lacks(action, ResourceKind::Mailbox, address);
         let message = format!("a grant of user {:?} denies `{denied}`", author.user());
         self.context.audit_denial(&author, denied);
         Err(Error::new(ErrorKind::Denied, message))

@@ -11,7 +11,7 @@ use broker_api::{AccessRequest, Request, StreamRef};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
-use security::{Action, Identity, ResourceKind};
+use security::{Action, Denial, Identity, ResourceKind};
 
 use crate::task::{SubjectTemplate, TaskError};
 use crate::{Caller, LocalClient, ServiceContext};
@@ -49,7 +49,7 @@ impl Destination {
     /// # Errors
     ///
     /// Returns the missing permission, such as `publish subject alerts/#`.
-    pub fn authorize(&self, client: &LocalClient) -> Result<(), String> {
+    pub fn authorize(&self, client: &LocalClient) -> Result<(), Denial> {
         match self {
             Self::Subjects(filter) => {
                 client.with_handle(|handle, conn| handle.check_publishes_all(conn, filter))
@@ -60,7 +60,11 @@ impl Destination {
                     ResourceKind::Queue,
                     name.as_bytes(),
                 );
-                if is_allowed { Ok(()) } else { Err(format!("publish queue {name}")) }
+                if is_allowed {
+                    Ok(())
+                } else {
+                    Err(Denial::lacks(Action::Publish, ResourceKind::Queue, name))
+                }
             }
         }
     }
@@ -75,7 +79,7 @@ pub fn authorize_input(
     client: &LocalClient,
     stream: [u8; 16],
     filter: &Filter,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     client.with_handle(|handle, conn| handle.check_reads_all(conn, &StreamRef::Id(stream), filter))
 }
 
@@ -139,7 +143,7 @@ impl Creator {
         }
     }
 
-    pub(crate) fn lacks(&self, permission: &str) -> TaskError {
+    pub(crate) fn lacks(&self, permission: &Denial) -> TaskError {
         self.failed(&format!("lacks the permission to {permission}"))
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use model::budget::MemoryAccount;
-use security::Identity;
+use security::{Denial, Identity};
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind};
 use crate::auth::caller::CallerInfo;
@@ -42,24 +42,14 @@ impl TenantBroker {
     }
 
     /// Records in the audit log that a service has denied an action, such as `consume mailbox a`.
-    pub fn audit_denial(&self, caller: &CallerInfo, action: String, unix_ms: i64) {
-        self.record_for(caller, AuditKind::Denial, action, unix_ms);
+    pub fn audit_denial(&self, caller: &CallerInfo, denial: Denial, unix_ms: i64) {
+        let event = event_of(caller, AuditKind::Denial, denial.to_string(), unix_ms);
+        self.shared.record_denial(Some(&caller.principal()), &caller.permissions, &denial, event);
     }
 
     /// Records in the audit log that a service has made a change, such as `delete mailbox a`.
     pub fn audit_change(&self, caller: &CallerInfo, action: String, unix_ms: i64) {
-        self.record_for(caller, AuditKind::Change, action, unix_ms);
-    }
-
-    fn record_for(&self, caller: &CallerInfo, kind: AuditKind, action: String, unix_ms: i64) {
-        let actor = Actor { identity: caller.identity.clone(), address: caller.address };
-        let client = String::from_utf8_lossy(&caller.client).into_owned();
-        let event = AuditEvent { client, ..AuditEvent::new(kind, &actor, unix_ms, action) };
-        if kind == AuditKind::Denial {
-            self.shared.record_denial(Some(&caller.principal()), &caller.permissions, event);
-        } else {
-            self.record_audit(event);
-        }
+        self.record_audit(event_of(caller, AuditKind::Change, action, unix_ms));
     }
 
     /// Returns the number of messages since the last call that the full buffer of a site has rejected,
@@ -82,4 +72,10 @@ impl TenantBroker {
     pub fn memory_account(&self) -> &Arc<MemoryAccount> {
         self.shared.resources.budget()
     }
+}
+
+fn event_of(caller: &CallerInfo, kind: AuditKind, action: String, unix_ms: i64) -> AuditEvent {
+    let actor = Actor { identity: caller.identity.clone(), address: caller.address };
+    let client = String::from_utf8_lossy(&caller.client).into_owned();
+    AuditEvent { client, ..AuditEvent::new(kind, &actor, unix_ms, action) }
 }

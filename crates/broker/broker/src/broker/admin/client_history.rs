@@ -4,10 +4,10 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use broker_api::{ConnId, MessageDirection};
-use security::{Action, Identity, ResourceKind};
+use security::{Action, Denial, Identity, ResourceKind};
 use storage::ReadError;
 
-use crate::auth::permissions::{has_grant_for, parse_permission};
+use crate::auth::permissions::has_grant_for;
 use crate::broker::TenantBroker;
 use crate::client_history::DeleteClientError;
 use crate::client_history::record::{
@@ -107,27 +107,30 @@ impl<'a> GrantSearch<'a> {
         if event.kind != HistoryEventKind::Denied {
             return false;
         }
-        let Some((Action::Create, ResourceKind::Stream, name)) = parse_permission(&event.detail)
+        let Some(Denial::Lacks { action: Action::Create, kind: ResourceKind::Stream, name }) =
+            event.denial.as_deref()
         else {
             return false;
         };
 
         let state = self.broker.lock();
-        state.catalog.stream(name).is_some_and(|stream| stream.created_ms >= event.at_ms)
+        state.catalog.stream(name.as_bytes()).is_some_and(|stream| stream.created_ms >= event.at_ms)
     }
 
-    fn has_user_grant(&self, name: &str, denial: &HistoryEvent) -> bool {
-        let identity = match denial.user.as_str() {
+    fn has_user_grant(&self, name: &str, event: &HistoryEvent) -> bool {
+        let Some(denial) = &event.denial else { return false };
+        let identity = match event.user.as_str() {
             "" => Identity::anonymous(),
             user => Identity::builtin(user),
         };
         let permissions =
-            self.broker.shared.authorizer.compile_from(&identity, name.as_bytes(), denial.address);
-        has_grant_for(&permissions, &denial.detail)
+            self.broker.shared.authorizer.compile_from(&identity, name.as_bytes(), event.address);
+        has_grant_for(&permissions, denial)
     }
 
     /// Returns `true` if the client is connected, and has the grant on each connection of the user.
-    fn has_connection_grant(&self, name: &str, denial: &HistoryEvent) -> bool {
+    fn has_connection_grant(&self, name: &str, event: &HistoryEvent) -> bool {
+        let Some(denial) = &event.denial else { return false };
         let shared = &self.broker.shared;
         let by_name = self.connections.get_or_init(|| {
             let mut by_name = BTreeMap::<String, Vec<ConnId>>::new();
@@ -138,30 +141,33 @@ impl<'a> GrantSearch<'a> {
         });
 
         let mut conns = by_name.get(name).cloned().unwrap_or_default();
-        conns.retain(|conn| shared.label(*conn).user().unwrap_or_default() == denial.user);
-        let has_grant = |conn| has_grant_for(&shared.authorizer.permissions(conn), &denial.detail);
+        conns.retain(|conn| shared.label(*conn).user().unwrap_or_default() == event.user);
+        let has_grant = |conn| has_grant_for(&shared.authorizer.permissions(conn), denial);
         !conns.is_empty() && conns.into_iter().all(has_grant)
     }
 }
 
 /// Returns `true` if the client has published to the denied name again. If that had been denied too,
 /// the history would have a later denial.
-fn has_published_since(record: &ClientRecord, denial: &HistoryEvent) -> bool {
-    let Some((Action::Publish, _, name)) = parse_permission(&denial.detail) else { return false };
+fn has_published_since(record: &ClientRecord, event: &HistoryEvent) -> bool {
+    let Some(Denial::Lacks { action: Action::Publish, name, .. }) = event.denial.as_deref() else {
+        return false;
+    };
     record.traffic.messages().any(|message| {
         message.direction == MessageDirection::Published
-            && message.topic == name
-            && i64::from(message.at_secs) * 1000 > denial.at_ms
+            && message.topic == name.as_bytes()
+            && i64::from(message.at_secs) * 1000 > event.at_ms
     })
 }
 
 /// Returns `true` for a denied subscription after which the client has not connected again. Most
 /// clients subscribe only when they connect, so the grant alone gives them no messages.
-fn lacks_subscription(record: &ClientRecord, denial: &HistoryEvent) -> bool {
-    let permission = parse_permission(&denial.detail);
-    let is_later_connect = |event: &HistoryEvent| {
-        matches!(event.kind, HistoryEventKind::Connected(_)) && event.at_ms > denial.at_ms
+fn lacks_subscription(record: &ClientRecord, event: &HistoryEvent) -> bool {
+    let is_later_connect = |other: &HistoryEvent| {
+        matches!(other.kind, HistoryEventKind::Connected(_)) && other.at_ms > event.at_ms
     };
-    matches!(permission, Some((Action::Consume, ResourceKind::Subject, _)))
-        && !record.events.iter().any(is_later_connect)
+    matches!(
+        event.denial.as_deref(),
+        Some(Denial::Lacks { action: Action::Consume, kind: ResourceKind::Subject, .. })
+    ) && !record.events.iter().any(is_later_connect)
 }

@@ -14,7 +14,7 @@ use storage::LogId;
 use crate::auth::AuthEvent;
 use crate::auth::authorizer::login::{LoginOrigin, Membership, NewLogin};
 use crate::auth::denies::{check_queue, check_queue_sources};
-use crate::auth::permissions::{STREAM_ACTIONS, describe_permission};
+use crate::auth::permissions::{STREAM_ACTIONS, lacks_permission};
 use crate::auth::principal::{Principal, user_name};
 use crate::broker::TenantBroker;
 use crate::broker::handle::TenantHandle;
@@ -233,7 +233,7 @@ fn indirect_deny(
             true => check_queue_sources(catalog, permissions, &name),
             false => check_queue(permissions, action, &name),
         };
-        return checked.err().map(|denied_action| format!("a grant denies {denied_action}"));
+        return checked.err().map(|denial| format!("a grant denies {denial}"));
     }
 
     if kind != ResourceKind::Stream {
@@ -338,8 +338,8 @@ impl TenantHandle {
         area: &str,
         sink: &mut dyn ConnectionSink,
     ) -> RequestError {
-        let denied_action = describe_permission(action, ResourceKind::Admin, area.as_bytes());
-        RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, denied_action);
+        let denial = lacks_permission(action, ResourceKind::Admin, area.as_bytes());
+        RequestContext::new(now, sink, &self.broker.shared, self.worker).deny(conn, denial);
         RequestError::PermissionDenied
     }
 

@@ -5,12 +5,12 @@ use std::sync::{Arc, PoisonError, mpsc};
 use broker_api::{AppliedPolicies, ConnId, Declare, Now, PolicyKind, PolicyValue, ResourcePolicy};
 use bytes::Bytes;
 use model::reached_limits::exceeds;
-use security::{Action, ChangeError, FilterCoverage, ResourceKind, Symbol, UserError};
+use security::{Action, ChangeError, Denial, FilterCoverage, ResourceKind, Symbol, UserError};
 use storage::{Op, SubmitError, WriteBatch, WriteMode};
 
 use crate::auth::caller::CallerInfo;
 use crate::auth::creators::{Creators, RouteKey};
-use crate::auth::permissions::describe_permission;
+use crate::auth::permissions::lacks_permission;
 use crate::broker::TenantBroker;
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::access::authorize::check_permission;
@@ -258,7 +258,7 @@ impl TenantBroker {
     /// # Errors
     ///
     /// Returns the missing permission, in the syntax of grants.
-    pub fn check_policy_routes(author: &CallerInfo, policy: &ResourcePolicy) -> Result<(), String> {
+    pub fn check_policy_routes(author: &CallerInfo, policy: &ResourcePolicy) -> Result<(), Denial> {
         let prefix = literal_prefix(policy.pattern.as_str());
 
         let check_names_with_prefix = |action, kind, prefix: &str| {
@@ -266,7 +266,7 @@ impl TenantBroker {
             match author.permissions.coverage(action, kind, &names) {
                 FilterCoverage::Full => Ok(()),
                 FilterCoverage::Partial | FilterCoverage::None => {
-                    Err(describe_permission(action, kind, format!("{prefix}**").as_bytes()))
+                    Err(lacks_permission(action, kind, format!("{prefix}**").as_bytes()))
                 }
             }
         };

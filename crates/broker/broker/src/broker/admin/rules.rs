@@ -9,7 +9,7 @@
 use broker_api::{ConnId, Original, StreamRef};
 use bytes::Bytes;
 use model::filter::Filter;
-use security::{Action, ChangeError};
+use security::{Action, ChangeError, Denial};
 use storage::Op;
 
 use crate::auth::denies;
@@ -76,12 +76,15 @@ impl TenantHandle {
         conn: ConnId,
         stream: &StreamRef,
         filter: &Filter,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let permissions = self.broker.shared.authorizer.permissions(conn);
         denies::check_filter(&permissions, Action::Consume, filter)?;
         let access = Access::Read(std::slice::from_ref(filter));
         let permit = gate::authorize(&self.broker.lock().catalog, &permissions, stream, access);
-        permit.map(drop).map_err(|denied| format!("{}, or consume subject {filter}", denied.0))
+        permit.map(drop).map_err(|denied| Denial::RuleInput {
+            of_stream: denied.0.into(),
+            filter: filter.to_string(),
+        })
     }
 
     /// Returns `true` if a grant denies a client a part of these messages. A status must then quote none
@@ -112,7 +115,7 @@ impl TenantHandle {
     /// # Errors
     ///
     /// Returns the missing permission.
-    pub fn check_publishes_all(&self, conn: ConnId, filter: &Filter) -> Result<(), String> {
+    pub fn check_publishes_all(&self, conn: ConnId, filter: &Filter) -> Result<(), Denial> {
         check_publish_filter(&self.broker.shared.authorizer.permissions(conn), filter)
     }
 }

@@ -10,12 +10,12 @@ use broker_api::{
     SecureRandom,
 };
 use catalog::Catalog;
-use security::{Action, Decision, Permissions, ResourceKind};
+use security::{Action, Decision, Denial, Permissions, ResourceKind};
 use storage::{LogId, ReadError};
 
 use super::access::admission::{Lifetime, ROW_BYTES, account_request};
 use crate::auth::audit::details;
-use crate::auth::permissions::describe_permission;
+use crate::auth::permissions::lacks_permission;
 use crate::auth::principal::Principal;
 use crate::broker::borrow::ConsumerHandler;
 use crate::broker::handle::TenantHandle;
@@ -302,8 +302,8 @@ impl ConsumerHandler<'_> {
         let client = cx.shared.authorizer.principal(conn);
         let id = match self.authorize_consumer(cx, client.as_deref(), &name, &operation) {
             Ok(id) => id,
-            Err(denied_action) => {
-                cx.deny(conn, denied_action);
+            Err(denial) => {
+                cx.deny(conn, denial);
                 return Err(RequestError::PermissionDenied);
             }
         };
@@ -612,7 +612,7 @@ impl ConsumerHandler<'_> {
         client: Option<&Principal>,
         name: &ConsumerName,
         operation: &ConsumerOperation,
-    ) -> Result<Option<ConsumerId>, String> {
+    ) -> Result<Option<ConsumerId>, Denial> {
         let existing = self.consumers.find(name);
         let id = existing.map(|(id, _)| id);
         // The broker's internal work has no permissions, and needs none.
@@ -636,7 +636,7 @@ impl ConsumerHandler<'_> {
             // Without a specific consumer, check only the stream. A listing is filtered later.
             (ConsumerOperation::List { .. }, _) | (_, None) => {
                 if !cx.can_access_stream(self.catalog, Action::Describe, &name.stream) {
-                    return Err(describe_permission(
+                    return Err(lacks_permission(
                         Action::Describe,
                         ResourceKind::Stream,
                         &name.stream,
@@ -678,12 +678,12 @@ impl ConsumerHandler<'_> {
         name: &ConsumerName,
         config: &ConsumerConfig,
         is_creator: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let can_describe_stream =
             || can_access_stream(self.catalog, permissions, Action::Describe, &name.stream);
         match permissions.decide(Action::Describe, ResourceKind::Group, &name.name) {
             Decision::Denied => {
-                Err(describe_permission(Action::Describe, ResourceKind::Group, &name.name))
+                Err(lacks_permission(Action::Describe, ResourceKind::Group, &name.name))
             }
             Decision::Allowed if can_describe_stream() => Ok(()),
             Decision::Allowed | Decision::NoMatch => {

@@ -326,8 +326,8 @@ impl QueueHandler<'_> {
             let permissions = cx.shared.authorizer.permissions(reply_to.conn);
             match check_consumer(self.catalog, &permissions, &pull.queue) {
                 Ok(()) => self.pull(cx, reply_to, &pull),
-                Err(denied_action) => {
-                    cx.deny(reply_to.conn, denied_action);
+                Err(denial) => {
+                    cx.deny(reply_to.conn, denial);
                     cx.reject(reply_to, RequestError::PermissionDenied);
                 }
             }

@@ -2,6 +2,7 @@
 
 use broker_api::{ConnId, Reply, RequestError, ServiceCall, detach_record};
 use bytes::Bytes;
+use security::Denial;
 
 use crate::auth::caller::CallerInfo;
 use crate::broker::handle::TenantHandle;
@@ -36,7 +37,7 @@ impl TenantHandle {
             return cx.reject(reply_to, RequestError::NotFound);
         };
         if !cx.shared.authorizer.is_authenticated(reply_to.conn) {
-            cx.deny(reply_to.conn, "call a service without a login".to_owned());
+            cx.deny(reply_to.conn, Denial::ServiceWithoutLogin);
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
 

@@ -140,9 +140,9 @@ impl SessionHandler<'_> {
         let existing = self.sessions.id_of(&attach.name);
         let user = user_of(cx, conn);
         if let Some(id) = existing
-            && let Err(denied_action) = self.check_takeover(cx, conn, id, &attach.name)
+            && let Err(denial) = self.check_takeover(cx, conn, id, &attach.name)
         {
-            cx.deny_attach(conn, &attach.name, RefusalCause::IdInUse, denied_action);
+            cx.deny_attach(conn, &attach.name, RefusalCause::IdInUse, denial);
             return cx.reject(reply_to, RequestError::PermissionDenied);
         }
 

@@ -47,7 +47,7 @@ use super::capture::{
 };
 use super::sharding::catalog_copy::tombstone;
 use crate::auth::audit::details;
-use crate::auth::permissions::describe_permission;
+use crate::auth::permissions::lacks_permission;
 use crate::broker::borrow::{StreamHandler, TopologyHandler};
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::record_rules::complete_retention;
@@ -214,7 +214,7 @@ impl StreamHandler<'_> {
     ) {
         if *error == RequestError::PermissionDenied {
             let name = stream_name(self.catalog, stream).map_or(&b""[..], |name| name);
-            cx.deny(conn, describe_permission(Action::Describe, ResourceKind::Stream, name));
+            cx.deny(conn, lacks_permission(Action::Describe, ResourceKind::Stream, name));
         } else if let RequestError::Limit(limit) = error {
             model::reached_limits::report(limit.name());
         }
@@ -255,7 +255,7 @@ impl StreamHandler<'_> {
             && matches!(found, Err(RequestError::NotFound))
             && let (Some(conn), StreamRef::Name(name)) = (cx.requester, stream)
         {
-            cx.deny(conn, describe_permission(Action::Create, ResourceKind::Stream, name));
+            cx.deny(conn, lacks_permission(Action::Create, ResourceKind::Stream, name));
         }
         found
     }

@@ -13,7 +13,7 @@ use model::record::{Address, Record};
 use model::subject::Subject;
 use node::registry::protocols::system::{self, Operation};
 use node::registry::protocols::{self, account_name};
-use security::{Action, ResourceKind};
+use security::{Action, Denial, ResourceKind};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use service::{Caller, Service};
@@ -182,7 +182,8 @@ impl SystemService {
 fn authorize(services: &Services, caller: &Caller, subject: &Subject) -> bool {
     let is_allowed = caller.allows(Action::Publish, ResourceKind::Subject, subject.as_bytes());
     if !is_allowed {
-        services.running.context.audit_denial(caller, format!("publish subject {subject}"));
+        let denial = Denial::lacks(Action::Publish, ResourceKind::Subject, subject.to_string());
+        services.running.context.audit_denial(caller, denial);
     }
     is_allowed
 }

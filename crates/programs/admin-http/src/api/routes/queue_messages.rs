@@ -18,6 +18,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::record::{Address, Record};
 use node::os::user_semaphore::UserSemaphore;
+use security::ResourceKind;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::prelude::*;
@@ -154,7 +155,7 @@ fn view(message: &Message, position: u64, (tag, redelivered): (DeliveryTag, bool
 
 fn search_error(cx: &ApiContext, name: &str, error: RequestError) -> HttpError {
     if error == RequestError::PermissionDenied {
-        return cx.explain(denied(cx, "queue", name));
+        return cx.explain(denied(cx, ResourceKind::Queue, name));
     } else if error == RequestError::Reserved {
         return HttpError::invalid(format!("queue {name:?} keeps its messages in a stream"))
             .hint("search the stream of the same name");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use admin_api::{AppliedPolicies, Policy, PolicySpec};
 use broker_api::{Declare, PolicyDefinition, PolicyKind, PolicyValue, ResourcePolicy};
-use security::Action;
+use security::{Action, Denial, ResourceKind};
 use serde_json::Value;
 
 use super::access_policy::commit_change;
@@ -26,18 +26,23 @@ pub(super) fn require(cx: &ApiContext, action: Action, area: &str) -> ApiResult<
         (!handle.can_access_policies(conn, action, area)).then(|| handle.caller(conn))
     });
     let Some(caller) = caller else { return Ok(()) };
-    let required = format!("{} admin {area}", action.as_str());
+    let required = Denial::lacks(action, ResourceKind::Admin, area);
     let hint = format!(
         "this requires the grant `allow {required}`, and any grant for the tenant's queues"
     );
-    Err(denied(cx, &caller, &required, hint))
+    Err(denied(cx, &caller, required, hint))
 }
 
 /// Records a denial in the audit log, and returns its error.
-fn denied(cx: &ApiContext, caller: &broker::CallerInfo, required: &str, hint: String) -> HttpError {
-    cx.broker().audit_denial(caller, required.to_owned(), driver::read_clocks().unix_ms);
+fn denied(
+    cx: &ApiContext,
+    caller: &broker::CallerInfo,
+    required: Denial,
+    hint: String,
+) -> HttpError {
     let error =
         HttpError::new(Code::PermissionDenied, format!("permission denied: cannot {required}"));
+    cx.broker().audit_denial(caller, required, driver::read_clocks().unix_ms);
     cx.explain(error.hint(hint))
 }
 
@@ -175,7 +180,7 @@ pub(super) async fn change(
     {
         let hint = "a policy that routes messages needs the permissions of that route for \
                     every name that its pattern can match";
-        return Err(denied(cx, &author, &required, hint.to_owned()));
+        return Err(denied(cx, &author, required, hint.to_owned()));
     }
 
     let verb = if policy.is_some() { "put" } else { "remove" };

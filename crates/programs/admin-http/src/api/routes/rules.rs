@@ -12,7 +12,7 @@ use model::record::{Header, Record, Sender};
 use node::registry::rules::{
     Compiled, Rule, RuleError, RuleKey, RuleKind, Rules, has_database_error,
 };
-use security::{Action, Origin, ResourceKind};
+use security::{Action, Denial, Origin, ResourceKind};
 use service::task::{
     Destination, Input, InputRecord, Start, TaskError, authorize_input, check_merged_partitions,
     find_originals, find_streams, recent_messages, start_replay,
@@ -254,7 +254,8 @@ pub(super) async fn set_paused(
 ) -> ApiResult<Json<StreamTaskStatus>> {
     let rule = find(cx, kind, name).await?;
     if cx.confined_to().is_some() && rule.text().is_none() {
-        return Err(denied(cx, format!("pause or resume {} of the configuration file", rule.key)));
+        let operation = format!("pause or resume {} of the configuration file", rule.key);
+        return Err(denied(cx, Denial::Operation(operation)));
     }
 
     let rules = rules(cx)?;
@@ -281,7 +282,8 @@ pub(super) async fn find_own(
         )));
     }
     if cx.confined_to().is_some() && rule.text().is_none() {
-        return Err(denied(cx, format!("{verb} {key} of the configuration file")));
+        let operation = format!("{verb} {key} of the configuration file");
+        return Err(denied(cx, Denial::Operation(operation)));
     }
     Ok(rule)
 }
@@ -374,7 +376,7 @@ async fn readable_streams(
     Ok(streams)
 }
 
-fn denied(cx: &ApiContext, missing: String) -> HttpError {
+fn denied(cx: &ApiContext, missing: Denial) -> HttpError {
     let error =
         HttpError::new(Code::PermissionDenied, format!("permission denied: cannot {missing}"));
     cx.broker().audit_denial(&Caller::of(cx.client()), missing, service::now_ms());

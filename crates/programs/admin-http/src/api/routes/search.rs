@@ -16,6 +16,7 @@ use admin_api::{LIMIT, SEARCH_LIMIT_MAX, Search, SearchMatch, SearchProgress, Se
 use broker_api::{Message, RecordFilter, RequestError, SearchPage, SearchRequest};
 use bytes::Bytes;
 use node::os::user_semaphore::UserSemaphore;
+use security::{Action, Denial, ResourceKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::prelude::*;
@@ -66,15 +67,15 @@ pub(super) fn read_error(
         return partition_error(cx, name, partition, error.into());
     }
     let hint = "this requires the permission to consume the stream, or the selected subjects";
-    cx.explain(denied(cx, "stream", name).hint(hint))
+    cx.explain(denied(cx, ResourceKind::Stream, name).hint(hint))
 }
 
 /// Records in the audit log that the caller cannot consume a resource, and returns the error.
-pub(super) fn denied(cx: &ApiContext, kind: &str, name: &str) -> HttpError {
+pub(super) fn denied(cx: &ApiContext, kind: ResourceKind, name: &str) -> HttpError {
     let caller = cx.with_handle(|handle, conn| handle.caller(conn));
-    let action = format!("consume {kind} {name}");
-    cx.broker().audit_denial(&caller, action, driver::read_clocks().unix_ms);
-    HttpError::from(RequestError::PermissionDenied).for_resource(kind, name)
+    let denial = Denial::lacks(Action::Consume, kind, name);
+    cx.broker().audit_denial(&caller, denial, driver::read_clocks().unix_ms);
+    HttpError::from(RequestError::PermissionDenied).for_resource(kind.as_str(), name)
 }
 
 /// The offsets of a partition that are left. They are `None` before its first turn.

@@ -7,7 +7,9 @@ use broker_api::{
     VerifiedLogin,
 };
 use bytes::Bytes;
-use security::{AccessPolicy, BanTarget, Change, DEFAULT_TENANT, Identity, Quota, RateLimit};
+use security::{
+    AccessPolicy, BanTarget, Change, DEFAULT_TENANT, Denial, Identity, Quota, RateLimit,
+};
 
 use crate::auth::AuthEvent;
 use crate::auth::audit::{AuditEvent, AuditKind};
@@ -258,7 +260,7 @@ impl TenantHandle {
                     }
                     // A renewal has failed, and the connection keeps its identity.
                     Err(error) if self.has_user(conn) => {
-                        cx.deny(conn, renewal_action(&user, &tenant));
+                        cx.deny(conn, denied_renewal(&user, &tenant));
                         cx.reject(reply_to, error);
                     }
                     Err(error) => {
@@ -388,10 +390,10 @@ fn failed_login(
     cx.audit_event(AuditKind::Denial, Some(&*actor), address, login_action(user))
 }
 
-/// Returns the audit-log text of a renewal. The default tenant has an empty name.
-fn renewal_action(user: &str, tenant: &str) -> String {
+/// Returns the denial of a renewal.
+fn denied_renewal(user: &str, tenant: &str) -> Denial {
     let tenant = if tenant.is_empty() { DEFAULT_TENANT } else { tenant };
-    format!("renew the login as {user} of tenant {tenant}")
+    Denial::LoginRenewal { user: user.to_owned(), tenant: tenant.to_owned() }
 }
 
 /// Returns the audit-log text of an authentication attempt.

@@ -14,13 +14,13 @@ use model::filter::{Filter, FilterToken};
 use model::generated_names::{is_temporary_topic, queue_of_topic};
 use model::record::{Address, Exchange};
 use model::system_subjects::{AdminSubject, is_admin_filter};
-use security::{Action, Decision, FilterCoverage, Identity, Permissions, ResourceKind};
+use security::{Action, Decision, Denial, FilterCoverage, Identity, Permissions, ResourceKind};
 
 use crate::auth::denies;
 use crate::auth::inboxes::{UNIQUE_TOKEN_MIN, is_inbox_filter};
 use crate::auth::permissions::{
     DeniedSubjects, MatchedBytes, PermissionChecks, can_describe, check_matching_cost,
-    check_publish_address, describe_permission, grant_name, inbox_named, is_inbox, is_reserved,
+    check_publish_address, grant_name, inbox_named, is_inbox, is_reserved, lacks_permission,
     resource_of, symbols,
 };
 use crate::broker::borrow::PermissionHandler;
@@ -125,21 +125,21 @@ impl TenantHandle {
                 cx.permissions = Some(permissions);
                 Ok(())
             }
-            Err(denied_action) => {
-                cx.deny_request(conn, request, denied_action);
+            Err(denial) => {
+                cx.deny_request(conn, request, denial);
                 Err(RequestError::PermissionDenied)
             }
         }
     }
 
-    /// Checks the permissions of a write. The error is the denied action, for the audit log.
+    /// Checks the permissions of a write.
     fn check_write_request(
         &mut self,
         cx: &mut RequestContext<'_>,
         conn: ConnId,
         permissions: &Permissions,
         request: &WriteRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         match request {
             WriteRequest::FindQueues(publish) => self.check_publish(cx, conn, permissions, publish),
             WriteRequest::PublishAtomic(atomic) => self.check_atomic(cx, conn, permissions, atomic),
@@ -175,7 +175,7 @@ impl TenantHandle {
         conn: ConnId,
         permissions: &Permissions,
         publish: &Publish,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         // An inbox or a reply alias normally needs no grant. A client with explicit permissions has
         // no such exemptions.
         if permissions.is_explicit()
@@ -209,7 +209,7 @@ impl TenantHandle {
         permissions: &Permissions,
         address: &Address,
         alias: Option<&ReplyTarget>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let Some((kind, name)) = resource_of(address) else { return Ok(()) };
 
         // A reply through an alias can also use the grants of the client that has asked for it.
@@ -231,7 +231,7 @@ impl TenantHandle {
             }
         };
         if !is_allowed || is_reserved(kind, name) {
-            return Err(describe_permission(Action::Publish, kind, name));
+            return Err(lacks_permission(Action::Publish, kind, name));
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ impl TenantHandle {
         cx: &RequestContext<'_>,
         permissions: &Permissions,
         command: &broker_api::CoordinatorCommand,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if command.operation != Operation::Commit {
             return Ok(());
         }
@@ -273,7 +273,7 @@ impl TenantHandle {
         conn: ConnId,
         permissions: &Permissions,
         atomic: &broker_api::AtomicPublish,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         // A request with more messages is rejected anyway.
         for publish in atomic.publishes.iter().take(broker_api::ATOMIC_MESSAGES_MAX) {
             self.check_publish(cx, conn, permissions, publish)?;
@@ -299,7 +299,7 @@ impl PermissionHandler<'_> {
         &self,
         permissions: &Permissions,
         request: &ReadRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         match request {
             ReadRequest::ListOffset(stream, ..) => {
                 self.check_stream(permissions, Action::Describe, stream)
@@ -327,7 +327,7 @@ impl PermissionHandler<'_> {
         conn: ConnId,
         permissions: &Permissions,
         request: &StreamRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         match request {
             StreamRequest::Alter(alter) => self.check_alter(permissions, alter),
             StreamRequest::Declare(stream) => self.check_create(permissions, stream),
@@ -355,7 +355,7 @@ impl PermissionHandler<'_> {
         conn: ConnId,
         permissions: &Permissions,
         request: &QueueRequest,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         match request {
             QueueRequest::Declare(Declare::Exchange(exchange)) => {
                 let name = &exchange.name;
@@ -410,7 +410,7 @@ impl PermissionHandler<'_> {
         &self,
         permissions: &Permissions,
         stream: &StreamDeclaration,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         check_permission(permissions, Action::Create, ResourceKind::Stream, &stream.name)?;
         check_capture(permissions, &stream.filters)?;
         check_republish(permissions, &stream.options)?;
@@ -420,7 +420,7 @@ impl PermissionHandler<'_> {
         self.check_sources(permissions, &name, Some(&stream.options))
     }
 
-    fn check_alter(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
+    fn check_alter(&self, permissions: &Permissions, alter: &Alter) -> Result<(), Denial> {
         self.check_stream(permissions, Action::Alter, &alter.stream)?;
         self.check_added_captures(permissions, alter)?;
         self.check_changed_rules(permissions, alter)?;
@@ -428,7 +428,7 @@ impl PermissionHandler<'_> {
         self.check_sources(permissions, &alter.stream, alter.options.as_ref())
     }
 
-    fn check_delete(&self, permissions: &Permissions, delete: &Delete) -> Result<(), String> {
+    fn check_delete(&self, permissions: &Permissions, delete: &Delete) -> Result<(), Denial> {
         match delete {
             Delete::Exchange { name, .. } => self.check_delete_exchange(permissions, name),
             Delete::Queue { name, .. } => check_queue(permissions, Action::Delete, name)
@@ -437,12 +437,12 @@ impl PermissionHandler<'_> {
         }
     }
 
-    fn check_delete_exchange(&self, permissions: &Permissions, name: &[u8]) -> Result<(), String> {
+    fn check_delete_exchange(&self, permissions: &Permissions, name: &[u8]) -> Result<(), Denial> {
         check_permission(permissions, Action::Delete, ResourceKind::Exchange, name)?;
         denies::check_exchange_sources(&self.broker.lock().catalog, permissions, name)
     }
 
-    fn check_unbind(&self, permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+    fn check_unbind(&self, permissions: &Permissions, binding: &Binding) -> Result<(), Denial> {
         check_bind(permissions, binding)?;
         let Some(name) = declared_name(&binding.source) else { return Ok(()) };
         denies::check_exchange_sources(&self.broker.lock().catalog, permissions, name)
@@ -453,7 +453,7 @@ impl PermissionHandler<'_> {
         &self,
         permissions: &Permissions,
         queue: &Bytes,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         check_permission(permissions, Action::Consume, ResourceKind::Queue, queue)?;
         self.check_stream_of_queue(permissions, Action::Consume, queue)?;
         if !denies::has_deny(permissions, Action::Consume) {
@@ -464,7 +464,7 @@ impl PermissionHandler<'_> {
 
     /// Checks a change of the subject filters whose messages a stream stores (captures). Only the
     /// filters that the stream does not have yet need a permission.
-    fn check_added_captures(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
+    fn check_added_captures(&self, permissions: &Permissions, alter: &Alter) -> Result<(), Denial> {
         let Some(mut new_filters) = alter.filters.clone() else { return Ok(()) };
         let catalog = &self.broker.lock().catalog;
         if let Some(stream) =
@@ -478,7 +478,7 @@ impl PermissionHandler<'_> {
                 && is_stream_queue(catalog, &stream.name)
                 && !gate::can_publish(permissions, &subject)
             {
-                return Err(describe_permission(
+                return Err(lacks_permission(
                     Action::Publish,
                     ResourceKind::Subject,
                     subject.as_bytes(),
@@ -497,7 +497,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         stream: &StreamRef,
         options: Option<&StreamOptions>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let Some(sources) = options.and_then(|options| options.sources.as_ref()) else {
             return Ok(());
         };
@@ -518,7 +518,7 @@ impl PermissionHandler<'_> {
             }
             // Readers of a copy of the audit log or of the alarms would bypass their permission.
             if let Some(admin) = AdminSubject::of_stream(&source.stream) {
-                return Err(format!("copy stream {}", admin.stream));
+                return Err(Denial::AdminStreamCopy(admin.stream.to_owned()));
             }
             let origin = StreamRef::Name(source.stream.clone());
             for filter in &source.filters {
@@ -531,7 +531,7 @@ impl PermissionHandler<'_> {
 
     /// Checks a new republish rule or subject transform. Both pass the stream's records on to the
     /// clients that can read their destination.
-    fn check_changed_rules(&self, permissions: &Permissions, alter: &Alter) -> Result<(), String> {
+    fn check_changed_rules(&self, permissions: &Permissions, alter: &Alter) -> Result<(), Denial> {
         let Some(options) = &alter.options else { return Ok(()) };
         let old = self.current_options(&alter.stream).unwrap_or_default();
 
@@ -557,7 +557,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         action: Action,
         stream: &StreamRef,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         // Reading a changelog and purging the audit stream also depend on other grants.
         if !matches!(action, Action::Consume | Action::Purge)
             && permissions.allows_all_streams(action)
@@ -573,7 +573,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         stream: &StreamRef,
         access: Access<'_>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let permit = gate::authorize(&self.broker.lock().catalog, permissions, stream, access);
         permit.map(drop).map_err(|denied| denied.0)
     }
@@ -600,7 +600,7 @@ fn check_session_request(
     conn: ConnId,
     permissions: &Permissions,
     request: &SessionRequest,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     match request {
         SessionRequest::Subscribe(subscribe) => check_subscribe_request(cx, permissions, subscribe),
         SessionRequest::Attach(attach) => check_attach(cx, conn, permissions, &attach.name),
@@ -615,7 +615,7 @@ fn check_session_request(
     }
 }
 
-fn check_access_request(permissions: &Permissions, request: &AccessRequest) -> Result<(), String> {
+fn check_access_request(permissions: &Permissions, request: &AccessRequest) -> Result<(), Denial> {
     match request {
         AccessRequest::DescribePolicy => {
             check_permission(permissions, Action::Describe, ResourceKind::Admin, b"users")
@@ -629,7 +629,7 @@ fn check_access_request(permissions: &Permissions, request: &AccessRequest) -> R
 
 /// Checks the filters of a new stream. Capturing subjects needs the same permission as subscribing
 /// to them, unless the client can already read every stream.
-fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), String> {
+fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), Denial> {
     let reads_all_streams = permissions.allows_all(Action::Consume, ResourceKind::Stream);
     for filter in filters {
         if reads_all_streams {
@@ -642,7 +642,7 @@ fn check_capture(permissions: &Permissions, filters: &[Filter]) -> Result<(), St
 }
 
 /// Checks that a client can publish to every subject to which a stream would republish.
-fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result<(), String> {
+fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result<(), Denial> {
     let Some(rule) = &options.republish else { return Ok(()) };
     let to = rule.transform.destination();
     // A binding, also a later one, can route a republished message to any queue or exchange.
@@ -650,7 +650,7 @@ fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result
         let has_deny = permissions.has_deny(Action::Publish, kind)
             || (kind == ResourceKind::Exchange && permissions.has_key_deny(Action::Publish));
         if !is_private(to) && has_deny {
-            return Err(describe_permission(Action::Publish, kind, b"**"));
+            return Err(lacks_permission(Action::Publish, kind, b"**"));
         }
     }
     check_publish_filter(permissions, to)
@@ -658,19 +658,19 @@ fn check_republish(permissions: &Permissions, options: &StreamOptions) -> Result
 
 /// Checks that a client can publish to every subject under which a stream would store a transformed
 /// message. Readers of the stream, such as durable sessions, take it for a message to that subject.
-fn check_transform(permissions: &Permissions, options: &StreamOptions) -> Result<(), String> {
+fn check_transform(permissions: &Permissions, options: &StreamOptions) -> Result<(), Denial> {
     let Some(rule) = &options.transform else { return Ok(()) };
     check_publish_filter(permissions, rule.destination())
 }
 
 /// Checks that a client can publish to every subject that matches a filter.
-pub(crate) fn check_publish_filter(permissions: &Permissions, to: &Filter) -> Result<(), String> {
+pub(crate) fn check_publish_filter(permissions: &Permissions, to: &Filter) -> Result<(), Denial> {
     denies::check_filter(permissions, Action::Publish, to)?;
     match permissions.coverage(Action::Publish, ResourceKind::Subject, &symbols(to)) {
         FilterCoverage::Full if !is_admin_filter(to) => Ok(()),
-        FilterCoverage::Full | FilterCoverage::Partial | FilterCoverage::None => Err(
-            describe_permission(Action::Publish, ResourceKind::Subject, to.to_string().as_bytes()),
-        ),
+        FilterCoverage::Full | FilterCoverage::Partial | FilterCoverage::None => {
+            Err(lacks_permission(Action::Publish, ResourceKind::Subject, to.to_string().as_bytes()))
+        }
     }
 }
 
@@ -691,14 +691,14 @@ pub(crate) fn check_subscribe_request(
     cx: &RequestContext<'_>,
     permissions: &Permissions,
     subscribe: &Subscribe,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let Subscribe { exchange, filter, group, .. } = subscribe;
     let key = group.as_ref().map(|group| group_key(group, filter));
     denies::check_subscription(permissions, filter, key.as_ref())?;
     // Refuse admin subjects to a group, because other users can read its queue, and to a named
     // tenant, because only the default tenant has the events.
     if is_admin_filter(filter) && (group.is_some() || !cx.shared.tenant.is_empty()) {
-        return Err(format!("consume subject {filter} in a group or a tenant"));
+        return Err(Denial::AdminSubjects(filter.to_string()));
     }
     if key.as_ref().is_some_and(|key| is_shared_queue(key)) {
         check_not_inbox(cx, exchange, filter)?;
@@ -710,7 +710,7 @@ pub(crate) fn check_subscribe_request(
         && permissions.forbids_subscription(&symbols(filter), queue_group.as_deref())
     {
         let filter = filter.to_string();
-        return Err(describe_permission(Action::Consume, ResourceKind::Subject, filter.as_bytes()));
+        return Err(lacks_permission(Action::Consume, ResourceKind::Subject, filter.as_bytes()));
     }
 
     if is_unique_inbox(subscribe) {
@@ -739,18 +739,18 @@ fn check_not_inbox(
     cx: &RequestContext<'_>,
     exchange: &Exchange,
     filter: &Filter,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     // The route of another inbox leaves out its queues if it has an owner. That of a temporary topic
     // keeps them, so it needs this check also on a server with only external users.
     let is_temporary = || filter.as_literal().is_some_and(|subject| is_temporary_topic(&subject));
     if is_inbox_filter(exchange, filter) && (cx.shared.authorizer.has_users() || is_temporary()) {
-        return Err(format!("route the inboxes {filter} to a queue"));
+        return Err(Denial::InboxRoute(filter.to_string()));
     }
     Ok(())
 }
 
 /// Checks that a client could create a binding of its subscription again.
-pub(super) fn check_rebind(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+pub(super) fn check_rebind(permissions: &Permissions, binding: &Binding) -> Result<(), Denial> {
     // An inbox needs no grant, and its messages reach only the queues of its owner.
     if is_inbox_filter(&binding.source, &binding.filter) {
         return denies::check_binding(permissions, binding);
@@ -762,10 +762,10 @@ pub(super) fn check_rebind(permissions: &Permissions, binding: &Binding) -> Resu
 fn check_declare_view(
     permissions: &Permissions,
     view: &broker_api::ViewDeclaration,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     check_permission(permissions, Action::Create, ResourceKind::Stream, &view.name)?;
     if permissions.denies(Action::Consume, ResourceKind::Stream, DEFAULT_STREAM) {
-        return Err(describe_permission(Action::Consume, ResourceKind::Stream, DEFAULT_STREAM));
+        return Err(lacks_permission(Action::Consume, ResourceKind::Stream, DEFAULT_STREAM));
     }
     check_capture(permissions, std::slice::from_ref(&view.filter))
 }
@@ -776,7 +776,7 @@ fn check_command(
     conn: ConnId,
     permissions: &Permissions,
     command: &broker_api::CoordinatorCommand,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let check_group =
         |action| check_permission(permissions, action, ResourceKind::Group, &command.key);
     let check_schema =
@@ -800,7 +800,7 @@ fn check_command(
             let action = Action::Describe;
             let kind = ResourceKind::TransactionalId;
             let is_allowed = permissions.allows_all(action, kind);
-            if is_allowed { Ok(()) } else { Err(describe_permission(action, kind, b"**")) }
+            if is_allowed { Ok(()) } else { Err(lacks_permission(action, kind, b"**")) }
         }
         Operation::DescribeTransaction => {
             check_describe(permissions, ResourceKind::TransactionalId, &command.key)
@@ -809,17 +809,17 @@ fn check_command(
 }
 
 /// Checks the use of a transactional id. The empty id stands for all of them.
-fn check_transactional_id(permissions: &Permissions, id: &[u8]) -> Result<(), String> {
+fn check_transactional_id(permissions: &Permissions, id: &[u8]) -> Result<(), Denial> {
     let action = Action::Publish;
     let kind = ResourceKind::TransactionalId;
     match id {
         [] if permissions.allows_all(action, kind) => Ok(()),
-        [] => Err(describe_permission(action, kind, b"**")),
+        [] => Err(lacks_permission(action, kind, b"**")),
         id => check_permission(permissions, action, kind, id),
     }
 }
 
-fn check_queue(permissions: &Permissions, action: Action, name: &Bytes) -> Result<(), String> {
+fn check_queue(permissions: &Permissions, action: Action, name: &Bytes) -> Result<(), Denial> {
     check_permission(permissions, action, ResourceKind::Queue, name)?;
     denies::check_queue(permissions, action, name)
 }
@@ -829,9 +829,9 @@ pub(crate) fn check_permission(
     action: Action,
     kind: ResourceKind,
     name: &[u8],
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let is_allowed = permissions.allows(action, kind, &grant_name(kind, name));
-    if is_allowed { Ok(()) } else { Err(describe_permission(action, kind, name)) }
+    if is_allowed { Ok(()) } else { Err(lacks_permission(action, kind, name)) }
 }
 
 /// Checks the describe permission, which [other permissions imply](can_describe).
@@ -839,12 +839,12 @@ pub(crate) fn check_describe(
     permissions: &Permissions,
     kind: ResourceKind,
     name: &Bytes,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let allowed = can_describe(permissions, kind, &grant_name(kind, name));
-    if allowed { Ok(()) } else { Err(describe_permission(Action::Describe, kind, name)) }
+    if allowed { Ok(()) } else { Err(lacks_permission(Action::Describe, kind, name)) }
 }
 
-fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> Result<(), String> {
+fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> Result<(), Denial> {
     check_queue(permissions, Action::Create, &queue.name)?;
     let Some(dead_letter) = &queue.options().dead_letter else { return Ok(()) };
     // Dead-lettering takes messages out of the queue.
@@ -857,7 +857,7 @@ fn check_declare_queue(permissions: &Permissions, queue: &QueueDeclaration) -> R
 fn check_dead_letter(
     permissions: &Permissions,
     dead_letter: Option<&DeadLetter>,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     match dead_letter {
         None => Ok(()),
         Some(DeadLetter::To(address)) => match resource_of(address) {
@@ -874,7 +874,7 @@ fn check_dead_letter(
             Ok(())
         }
         Some(DeadLetter::ByName) => {
-            Err(describe_permission(Action::Publish, ResourceKind::Queue, b"**"))
+            Err(lacks_permission(Action::Publish, ResourceKind::Queue, b"**"))
         }
     }
 }
@@ -884,7 +884,7 @@ fn check_exchange_options(
     cx: &RequestContext<'_>,
     permissions: &Permissions,
     exchange: &broker_api::ExchangeDeclaration,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     for binding in implicit_bindings(&exchange_named(&exchange.name), exchange.options()) {
         check_subscribe(permissions, &binding.source, &binding.filter, DeniedSubjects::Reject)?;
         denies::check_binding_key(permissions, &binding.source, &binding.filter)?;
@@ -901,14 +901,14 @@ fn check_exchange_options(
 }
 
 /// Checks a binding. It needs permission to subscribe to its source and to publish to its target.
-fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+fn check_bind(permissions: &Permissions, binding: &Binding) -> Result<(), Denial> {
     check_bind_target(permissions, binding)?;
     check_subscribe(permissions, &binding.source, &binding.filter, DeniedSubjects::Reject)
 }
 
 /// Checks the target of a binding, and the denies of both its ends. The permission to alter a queue
 /// also allows binding it.
-fn check_bind_target(permissions: &Permissions, binding: &Binding) -> Result<(), String> {
+fn check_bind_target(permissions: &Permissions, binding: &Binding) -> Result<(), Denial> {
     match &binding.target {
         BindTarget::Queue(name) if permissions.allows(Action::Alter, ResourceKind::Queue, name) => {
         }
@@ -928,16 +928,16 @@ fn check_subscribe(
     exchange: &Exchange,
     filter: &Filter,
     denied: DeniedSubjects,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     if permissions.can_subscribe(exchange, filter, denied) {
         return Ok(());
     }
     let filter = filter.to_string();
     Err(match exchange.name().and_then(|name| name.strip_prefix(EXCHANGE_PREFIX)) {
         Some(exchange) => {
-            describe_permission(Action::Consume, ResourceKind::Exchange, exchange.as_bytes())
+            lacks_permission(Action::Consume, ResourceKind::Exchange, exchange.as_bytes())
         }
-        None => describe_permission(Action::Consume, ResourceKind::Subject, filter.as_bytes()),
+        None => lacks_permission(Action::Consume, ResourceKind::Subject, filter.as_bytes()),
     })
 }
 
@@ -946,14 +946,14 @@ fn check_exchange(
     permissions: &Permissions,
     action: Action,
     exchange: &Exchange,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     match exchange.name() {
         Some(name) => {
             let name = name.strip_prefix(EXCHANGE_PREFIX).unwrap_or(name);
             check_permission(permissions, action, ResourceKind::Exchange, name.as_bytes())
         }
         None if permissions.allows_all(action, ResourceKind::Subject) => Ok(()),
-        None => Err(describe_permission(action, ResourceKind::Subject, b"**")),
+        None => Err(lacks_permission(action, ResourceKind::Subject, b"**")),
     }
 }
 
@@ -963,13 +963,13 @@ fn check_attach(
     conn: ConnId,
     permissions: &Permissions,
     name: &[u8],
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let authorizer = &cx.shared.authorizer;
     let denied = permissions.decide(Action::Consume, ResourceKind::Session, name)
         == Decision::Denied
         || authorizer.is_banned(|bans| bans.has_client(name, cx.now.unix_ms));
     if denied || !authorizer.is_authenticated(conn) {
-        Err(describe_permission(Action::Consume, ResourceKind::Session, name))
+        Err(lacks_permission(Action::Consume, ResourceKind::Session, name))
     } else {
         Ok(())
     }
@@ -982,7 +982,7 @@ fn check_administration(
     permissions: &Permissions,
     action: Action,
     area: &[u8],
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     let authorizer = &cx.shared.authorizer;
     let is_open = !authorizer.has_users() && authorizer.user(conn).is_none();
     match is_open && permissions.allows_all_streams(Action::Alter) {

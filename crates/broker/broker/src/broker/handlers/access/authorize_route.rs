@@ -6,7 +6,7 @@
 use broker_api::{ConnId, Message, Publish, StreamRef};
 use bytes::Bytes;
 use model::record::{Address, Record};
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Denial, Permissions, ResourceKind};
 
 use crate::auth::creators::{Creator, DeadLetterCreators};
 use crate::auth::denies;
@@ -33,7 +33,7 @@ impl TenantHandle {
         permissions: &Permissions,
         to: &Address,
         publish: &Publish,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if !denies::restricts_routes(permissions) {
             return Ok(());
         }
@@ -69,7 +69,7 @@ impl TenantHandle {
         permissions: &Permissions,
         to: &Address,
         record: &Record,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let no_extra_addresses = &[];
         let route = self.route_with(cx, to, no_extra_addresses);
         if route.conditional.is_empty() {
@@ -85,7 +85,7 @@ impl TenantHandle {
         cx: &RequestContext<'_>,
         permissions: &Permissions,
         stream: &StreamRef,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if !denies::restricts_routes(permissions) {
             return Ok(());
         }
@@ -115,8 +115,8 @@ impl TenantHandle {
 
         for author in authors {
             let permissions = author.permissions(&cx.shared.authorizer);
-            if let Err(denied_action) = denies::check_deaths(&permissions, copy) {
-                cx.deny_principal(&author.principal, None, denied_action);
+            if let Err(denial) = denies::check_deaths(&permissions, copy) {
+                cx.deny_principal(&author.principal, None, denial);
                 return false;
             }
         }
@@ -140,8 +140,8 @@ impl TenantHandle {
         }
         let headers = routing_headers_of(cx, &self.route_with(cx, &copy.address, extra), copy);
         let checked = self.check_routes(cx, &permissions, &copy.address, extra, &headers);
-        let Err(denied_action) = checked else { return true };
-        cx.deny_principal(&creator.principal, None, denied_action);
+        let Err(denial) = checked else { return true };
+        cx.deny_principal(&creator.principal, None, denial);
         false
     }
 
@@ -152,7 +152,7 @@ impl TenantHandle {
         permissions: &Permissions,
         address: &Address,
         routing_headers: &[(Bytes, Bytes)],
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let no_extra_addresses = &[];
         self.check_routes(cx, permissions, address, no_extra_addresses, routing_headers)
     }
@@ -166,7 +166,7 @@ impl TenantHandle {
         address: &Address,
         extra: &[Address],
         routing_headers: &[(Bytes, Bytes)],
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let addresses = || std::iter::once(address).chain(extra);
         for to in addresses() {
             denies::check_address(permissions, Action::Publish, to)?;
@@ -214,7 +214,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         address: &Address,
         queues: &[QueueId],
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if queues.is_empty() || !denies::has_deny(permissions, Action::Publish) {
             return Ok(());
         }

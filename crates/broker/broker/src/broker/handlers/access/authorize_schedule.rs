@@ -6,10 +6,10 @@ use broker_api::{ConnId, NewRecord, RequestError, ScheduleSubjects};
 use model::filter::Filter;
 use model::record::{Address, Record};
 use model::subject::Subject;
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Denial, Permissions, ResourceKind};
 
 use crate::auth::denies;
-use crate::auth::permissions::{can_receive, describe_permission};
+use crate::auth::permissions::{can_receive, lacks_permission};
 use crate::auth::principal::Principal;
 use crate::broker::handle::TenantHandle;
 use crate::broker::handlers::publish::delayed::count_dropped_due;
@@ -24,7 +24,7 @@ impl TenantHandle {
         cx: &RequestContext<'_>,
         permissions: &Permissions,
         records: &[NewRecord],
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let is_allowed = |action| {
             permissions.allows_all(action, ResourceKind::Subject)
                 && !denies::has_deny(permissions, action)
@@ -46,10 +46,10 @@ impl TenantHandle {
         cx: &RequestContext<'_>,
         permissions: &Permissions,
         schedule: Option<&ScheduleSubjects>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let Some(ScheduleSubjects { target, source, .. }) = schedule else { return Ok(()) };
         let denied = |action, subject: &Subject| {
-            describe_permission(action, ResourceKind::Subject, subject.as_bytes())
+            lacks_permission(action, ResourceKind::Subject, subject.as_bytes())
         };
 
         if !permissions.allows(Action::Publish, ResourceKind::Subject, target.as_bytes()) {
@@ -76,8 +76,8 @@ impl TenantHandle {
         let checked = run.source.iter().try_for_each(check_source).and_then(|()| {
             self.check_publish_denies(cx, None, &permissions, &run.message.to, &run.message)
         });
-        let Err(denied_action) = checked else { return true };
-        cx.deny_principal(&principal, None, denied_action);
+        let Err(denial) = checked else { return true };
+        cx.deny_principal(&principal, None, denial);
         let reason = RequestError::PermissionDenied;
         count_dropped_due(cx, principal.as_deref(), None, &run.message.to, &reason);
         false

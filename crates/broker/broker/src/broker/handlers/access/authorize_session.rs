@@ -4,9 +4,8 @@
 //! to.
 
 use broker_api::ConnId;
-use security::{Action, Identity, Permissions, ResourceKind};
+use security::{Action, Denial, Identity, Permissions, ResourceKind};
 
-use crate::auth::permissions::describe_permission;
 use crate::broker::borrow::SessionHandler;
 use crate::context::ids::SessionId;
 use crate::request_context::RequestContext;
@@ -20,7 +19,7 @@ impl SessionHandler<'_> {
         conn: ConnId,
         id: SessionId,
         name: &[u8],
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let authorizer = &cx.shared.authorizer;
         let user = authorizer.user(conn);
         let Some(session) = self.sessions.get(id) else { return Ok(()) };
@@ -58,10 +57,9 @@ impl SessionHandler<'_> {
             }
         }
 
-        let required = describe_permission(Action::Consume, ResourceKind::Session, name);
-        let creator = session.user.as_ref().map(|creator| format!(" of user {creator}"));
-        let creator = creator.unwrap_or_default();
-        Err(format!("{required}{creator}; robust-ctl session delete {} ends it", id.0))
+        let name = String::from_utf8_lossy(name).into_owned();
+        let creator = session.user.as_deref().map(str::to_owned);
+        Err(Denial::ForeignSession { name, creator, id: id.0 })
     }
 }
 

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use broker_api::{BindTarget, ConnId};
 use bytes::Bytes;
 use catalog::Catalog;
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Denial, Permissions, ResourceKind};
 
 use super::authorize::check_rebind;
 use crate::auth::denies;
-use crate::auth::permissions::{can_consume, describe_permission};
+use crate::auth::permissions::{can_consume, lacks_permission};
 use crate::context::ids::QueueId;
 use crate::queues::Queues;
 use crate::request_context::RequestContext;
@@ -47,8 +47,8 @@ impl SettlementCheck {
 
             let permissions = cx.shared.authorizer.permissions(conn);
             let checked = check_settlement(catalog, queues, &permissions, id);
-            let Err(denied_action) = checked else { return true };
-            cx.deny(conn, denied_action);
+            let Err(denial) = checked else { return true };
+            cx.deny(conn, denial);
             false
         })
     }
@@ -60,7 +60,7 @@ pub(crate) fn check_settlement(
     queues: &Queues,
     permissions: &Permissions,
     id: QueueId,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     // A delivery can outlive its queue, and its message then has no place to return to.
     let Some(queue) = queues.get(id) else { return Ok(()) };
     let name = &queue.declaration.name;
@@ -76,9 +76,9 @@ pub(crate) fn check_consumer(
     catalog: &Catalog,
     permissions: &Permissions,
     queue: &Bytes,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     if !can_consume(permissions, queue) {
-        return Err(describe_permission(Action::Consume, ResourceKind::Queue, queue));
+        return Err(lacks_permission(Action::Consume, ResourceKind::Queue, queue));
     }
     denies::check_queue_sources(catalog, permissions, queue)
 }
@@ -89,7 +89,7 @@ pub(crate) fn check_subscription_consumer(
     catalog: &Catalog,
     permissions: &Permissions,
     queue: &Bytes,
-) -> Result<(), String> {
+) -> Result<(), Denial> {
     check_consumer(catalog, permissions, queue)?;
     for binding in catalog.bindings_to(&BindTarget::Queue(queue.clone())) {
         check_rebind(permissions, binding)?;

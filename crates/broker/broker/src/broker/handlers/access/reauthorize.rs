@@ -197,11 +197,11 @@ impl TenantState {
             } else {
                 check_consumer(&self.catalog, permissions, &queue)
             };
-            if let Err(denied_action) = checked
+            if let Err(denial) = checked
                 && let Some(id) = self.queues.id(&queue)
                 && let Some(notice) = self.queues.revoke_consumer(cx, conn, number)
             {
-                cx.deny(conn, denied_action);
+                cx.deny(conn, denial);
                 cancelled.push((notice, id));
             }
         }
@@ -236,8 +236,8 @@ impl TenantState {
         let mut denied = Vec::new();
         for queue in temporary {
             for binding in self.catalog.bindings_to(&BindTarget::Queue(queue)) {
-                if let Err(denied_action) = check_rebind(permissions, binding) {
-                    cx.deny(conn, denied_action);
+                if let Err(denial) = check_rebind(permissions, binding) {
+                    cx.deny(conn, denial);
                     denied.push(binding.clone());
                 }
             }
@@ -362,14 +362,14 @@ impl TenantState {
             // No creator is recorded for anonymous clients before the first user exists.
             let Some(creator) = self.creators.get(&RouteKey::binding(binding)) else { continue };
             let permissions = creator.permissions(&cx.shared.authorizer);
-            let Err(denied_action) = denies::check_binding(&permissions, binding) else { continue };
+            let Err(denial) = denies::check_binding(&permissions, binding) else { continue };
 
             tracing::warn!(
                 target = ?binding.target,
                 filter = %binding.filter,
-                "deleting a binding: its creator is denied {denied_action}"
+                "deleting a binding: its creator is denied {denial}"
             );
-            cx.deny_principal(&creator.principal, None, denied_action);
+            cx.deny_principal(&creator.principal, None, denial);
             denied.push(binding.clone());
         }
         self.delete_bindings(cx, &denied);
@@ -409,8 +409,8 @@ impl SessionHandler<'_> {
     ) -> Vec<u32> {
         let mut denied = Vec::new();
         let mut check = |number: u32, filter: &Filter, group: Option<&Bytes>| {
-            if let Err(denied_action) = denies::check_subscription(permissions, filter, group) {
-                denied.push((number, denied_action));
+            if let Err(denial) = denies::check_subscription(permissions, filter, group) {
+                denied.push((number, denial));
             }
         };
 
@@ -434,9 +434,9 @@ impl SessionHandler<'_> {
         }
 
         let mut ended = Vec::with_capacity(denied.len());
-        for (number, denied_action) in denied {
+        for (number, denial) in denied {
             self.unsubscribe(cx, ReplyTo::silent(conn), number);
-            cx.deny(conn, denied_action);
+            cx.deny(conn, denial);
             ended.push(number);
         }
         ended

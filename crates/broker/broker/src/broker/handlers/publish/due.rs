@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use broker_api::{Limit, Message, Publish, RequestError};
 use model::record::Address;
-use security::CheckCost;
+use security::{CheckCost, Denial};
 
 use super::delayed::{count_dropped_due, drop_due};
 use super::route::{RouteOutcome, RoutedPublish, admit};
@@ -133,10 +133,9 @@ impl TenantHandle {
         kind: DueKind,
         publishers: &mut PublisherAuthCache,
     ) {
-        if let Err(denied_action) =
-            self.authorize_due(cx, &options.principal, &publish, kind, publishers)
+        if let Err(denial) = self.authorize_due(cx, &options.principal, &publish, kind, publishers)
         {
-            cx.deny_principal(&options.principal, None, denied_action);
+            cx.deny_principal(&options.principal, None, denial);
             drop_due(cx, &options, &publish.to, &RequestError::PermissionDenied);
             return;
         }
@@ -232,7 +231,7 @@ impl TenantHandle {
         publish: &Publish,
         kind: DueKind,
         publishers: &mut PublisherAuthCache,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let permissions = if kind == DueKind::Will {
             let permissions = cx.shared.authorizer.permissions_of(principal);
             cx.turn_steps.add(permissions.check_cost().map_or(0, CheckCost::of_compiling));

@@ -23,7 +23,7 @@ use super::builder::{Placement, WriteBuilder, references_max};
 use super::record_rules::check_can_fit;
 use super::reply::reject_publish;
 use super::route::RoutedPublish;
-use crate::auth::permissions::{describe_permission, is_reserved, resource_of};
+use crate::auth::permissions::{is_reserved, lacks_permission, resource_of};
 use crate::auth::principal::Principal;
 use crate::broker::handle::TenantHandle;
 use crate::context::ids::SessionId;
@@ -217,7 +217,7 @@ impl TenantHandle {
         let permissions = cx.shared.authorizer.permissions(conn);
         let name = &stream.name[..];
         if !can_access_stream(&self.broker.lock().catalog, &permissions, Action::Purge, name) {
-            cx.deny(conn, describe_permission(Action::Purge, ResourceKind::Stream, name));
+            cx.deny(conn, lacks_permission(Action::Purge, ResourceKind::Stream, name));
             return Err(StreamViolation::RollupDenied);
         }
         Ok(())

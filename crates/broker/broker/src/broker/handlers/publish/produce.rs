@@ -15,6 +15,7 @@ use model::filter::Filter;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::record::Address;
 use model::subject::Subject;
+use security::{Action, Denial, ResourceKind};
 use storage::batch::{BatchError, BatchHeader, CheckLimits, CheckedBatch};
 use storage::compression::{DecodeError, DecodeLimits};
 use storage::record::with_published_subject;
@@ -353,7 +354,7 @@ fn partition_to_write(
     cx: &RequestContext<'_>,
     append: &Append,
 ) -> Result<Resolved, RequestError> {
-    let permit = cx.permit(catalog, &append.stream, Access::Whole(security::Action::Publish))?;
+    let permit = cx.permit(catalog, &append.stream, Access::Whole(Action::Publish))?;
     if let Some(view) = find_filter_view(catalog, permit.stream()) {
         let filter = view.filters.first().cloned();
         return filter.map(Resolved::FilterView).ok_or(RequestError::NotFound);
@@ -364,7 +365,7 @@ fn partition_to_write(
             if stream.internal || security::is_service_stream(&stream.name) =>
         {
             if let Some(conn) = cx.requester {
-                cx.deny(conn, format!("publish stream {}", String::from_utf8_lossy(&stream.name)));
+                cx.deny(conn, Denial::lacks(Action::Publish, ResourceKind::Stream, &stream.name));
             }
             Err(RequestError::PermissionDenied)
         }

@@ -10,12 +10,12 @@ use bytes::Bytes;
 use model::limits::{STREAM_SIZE_SETTING, SizeLimit};
 use model::log_throttle::LogThrottle;
 use model::record::{Address, Record};
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Denial, Permissions, ResourceKind};
 use storage::batch::{self, CheckLimits, CheckedBatch};
 use storage::compression::Codec;
 
 use super::reply::too_large;
-use crate::auth::permissions::describe_permission;
+use crate::auth::permissions::lacks_permission;
 use crate::broker::borrow::PermissionHandler;
 use crate::broker::handle::TenantHandle;
 use crate::context::Context;
@@ -141,7 +141,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         stream: &StreamRef,
         retention: &Retention,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let schema_of =
             |retention: &Retention| retention.rules.as_ref().and_then(|rules| rules.schema.clone());
         let Some(schema) = schema_of(retention) else { return Ok(()) };
@@ -160,7 +160,7 @@ impl PermissionHandler<'_> {
 
         let is_already_required =
             old.and_then(|old| schema_of(&old.retention)).as_ref() == Some(&schema);
-        if is_already_required { Ok(()) } else { Err(describe_permission(action, kind, name)) }
+        if is_already_required { Ok(()) } else { Err(lacks_permission(action, kind, name)) }
     }
 }
 

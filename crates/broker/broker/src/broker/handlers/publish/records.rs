@@ -18,7 +18,7 @@ use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::record::{Address, Record};
-use security::{Action, Permissions};
+use security::{Action, Denial, Permissions};
 use storage::{Committed, FailedCondition, LogId, Op, SubmitError, WriteMode};
 
 use super::builder::WriteBuilder;
@@ -242,7 +242,7 @@ impl TenantHandle {
         conn: ConnId,
         permissions: &Permissions,
         write: &WriteRecords,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         // Check only as many records as a write can have. A larger request is rejected later
         // anyway.
         let records = &write.records[..write.records.len().min(WRITE_RECORDS_MAX)];

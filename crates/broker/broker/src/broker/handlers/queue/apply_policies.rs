@@ -100,13 +100,13 @@ impl QueueHandler<'_> {
             check_exchange(&permissions, Action::Consume, &binding.source, &binding.filter)?;
             check_exchange(&permissions, Action::Publish, &binding.target, &binding.filter)
         });
-        let Err(denied_action) = checked else { return true };
+        let Err(denial) = checked else { return true };
 
         tracing::warn!(
             exchange = ?declared.name,
-            "suspending a route of an exchange: its creator is denied {denied_action}"
+            "suspending a route of an exchange: its creator is denied {denial}"
         );
-        cx.deny_principal(&creator.principal, None, denied_action);
+        cx.deny_principal(&creator.principal, None, denial);
         false
     }
 }

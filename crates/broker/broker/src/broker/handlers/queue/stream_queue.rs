@@ -20,7 +20,7 @@ use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Header, Record};
 use model::render;
 use model::subject::Subject;
-use security::{Action, Permissions};
+use security::{Action, Denial, Permissions};
 use storage::{LogId, Op};
 
 use crate::broker::borrow::{PermissionHandler, StreamHandler};
@@ -193,7 +193,7 @@ impl PermissionHandler<'_> {
         &self,
         permissions: &Permissions,
         queue: &QueueDeclaration,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if !queue.options().is_stream || is_stream_queue(&self.broker.lock().catalog, &queue.name) {
             return Ok(());
         }
@@ -214,7 +214,7 @@ impl PermissionHandler<'_> {
         permissions: &Permissions,
         action: Action,
         name: &Bytes,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         if !is_stream_queue(&self.broker.lock().catalog, name) {
             return Ok(());
         }

@@ -12,7 +12,7 @@ use broker_api::{
     Subscribe, SubscriptionGroup,
 };
 use model::filter::Filter;
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Denial, Permissions, ResourceKind};
 
 use crate::auth::inboxes::is_inbox_filter;
 use crate::auth::permissions::symbols;
@@ -74,7 +74,7 @@ impl SessionHandler<'_> {
         let router = &cx.shared.router;
         let authorizer = &cx.shared.authorizer;
         if !authorizer.is_authenticated(conn) {
-            cx.deny(conn, "open a leaf link without a login".to_owned());
+            cx.deny(conn, Denial::LeafLinkWithoutLogin);
             return Err(RequestError::PermissionDenied);
         }
         if open.name.len() > NAME_MAX {
@@ -156,7 +156,8 @@ impl SessionHandler<'_> {
     ) -> Result<(), RequestError> {
         let Subscribe { number, filter, .. } = subscribe;
         if is_denied_to_link(cx, conn, subscribe) {
-            cx.deny(conn, format!("consume subject {filter}"));
+            let denial = Denial::lacks(Action::Consume, ResourceKind::Subject, filter.to_string());
+            cx.deny(conn, denial);
             return Err(RequestError::PermissionDenied);
         }
 

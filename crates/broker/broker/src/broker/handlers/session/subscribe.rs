@@ -14,6 +14,7 @@ use broker_api::{
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
+use security::Denial;
 use storage::{LogId, Op, WriteMode};
 
 use crate::broker::borrow::SessionHandler;
@@ -292,7 +293,7 @@ impl SessionHandler<'_> {
     ) -> Result<(), RequestError> {
         let Subscribe { exchange, number, .. } = subscribe;
         if cx.shared.authorizer.is_foreign_inbox(conn, exchange, filter) {
-            cx.deny(conn, format!("consume subject {filter}, an inbox of another user"));
+            cx.deny(conn, Denial::ForeignInbox(filter.to_string()));
             return Err(RequestError::PermissionDenied);
         }
 

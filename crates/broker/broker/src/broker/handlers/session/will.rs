@@ -7,7 +7,7 @@ use model::record::DeliveryGuarantee;
 use security::Action;
 use storage::Op;
 
-use crate::auth::permissions::{describe_permission, resource_of};
+use crate::auth::permissions::{lacks_permission, resource_of};
 use crate::broker::borrow::SessionHandler;
 use crate::broker::handlers::access::admission::{Lifetime, ROW_BYTES};
 use crate::broker::handlers::publish::delayed::check_quotas;
@@ -36,7 +36,7 @@ impl SessionHandler<'_> {
             && let Some((kind, name)) = resource_of(&will.publish.to)
             && !authorizer.permissions(conn).allows(Action::Publish, kind, name)
         {
-            cx.deny(conn, describe_permission(Action::Publish, kind, name));
+            cx.deny(conn, lacks_permission(Action::Publish, kind, name));
             *slot = None;
             return Ok(());
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::record::Address;
-use security::{Action, Permissions};
+use security::{Action, Denial, Permissions};
 
 use crate::auth::denies;
 use crate::auth::permissions::resource_of;
@@ -94,7 +94,7 @@ fn is_api_disabled(cx: &RequestContext<'_>) -> bool {
 }
 
 /// Checks the subject of a call. Explicit permissions must allow it. Others must only not deny it.
-fn check_call_subject(permissions: &Permissions, to: &Address) -> Result<(), String> {
+fn check_call_subject(permissions: &Permissions, to: &Address) -> Result<(), Denial> {
     match resource_of(to) {
         Some((kind, name)) if permissions.is_explicit() => {
             check_permission(permissions, Action::Publish, kind, name)?;
@@ -106,7 +106,7 @@ fn check_call_subject(permissions: &Permissions, to: &Address) -> Result<(), Str
 
 /// Applies a deny for a subject of the API that names the stream `S` to the name `S:0` too, which
 /// stands for a partition of the same stream.
-fn check_without_partition(permissions: &Permissions, to: &Address) -> Result<(), String> {
+fn check_without_partition(permissions: &Permissions, to: &Address) -> Result<(), Denial> {
     let Some((kind, name)) = resource_of(to) else { return Ok(()) };
     let mut start = 0;
     for token in name.split(|byte| *byte == b'/') {

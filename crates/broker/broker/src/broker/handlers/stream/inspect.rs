@@ -9,7 +9,7 @@ use broker_api::{
 };
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
-use security::{Action, Permissions, ResourceKind};
+use security::{Action, Denial, Permissions, ResourceKind};
 use storage::{Engine, LogId, ReadError};
 
 use crate::broker::borrow::{PermissionHandler, ReadHandler};
@@ -38,7 +38,7 @@ impl PermissionHandler<'_> {
         &self,
         permissions: &Permissions,
         inspect: &InspectStreams,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let StreamSelector::One(stream, _) = &inspect.selector else { return Ok(()) };
         match inspect.detail {
             // The subjects are a part of the data: in a key-value store they are the keys.
@@ -71,7 +71,7 @@ impl PermissionHandler<'_> {
         &self,
         permissions: &Permissions,
         get: &GetRecords,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         self.check_access(permissions, &get.stream, access_of(&get.selector))
     }
 }

@@ -81,13 +81,13 @@ fn is_rule_denied(
         denies::check_name(&permissions, Action::Consume, ResourceKind::Stream, &stream.name)
             .and_then(|()| stream.filters.iter().try_for_each(check_source))
             .and_then(|()| denies::check_filter(&permissions, Action::Publish, destination));
-    let Err(denied_action) = checked else { return false };
+    let Err(denial) = checked else { return false };
 
     tracing::warn!(
         stream = ?stream.name,
         %destination,
-        "removing a rule of a stream: its creator is denied {denied_action}"
+        "removing a rule of a stream: its creator is denied {denial}"
     );
-    cx.deny_principal(&creator.principal, None, denied_action);
+    cx.deny_principal(&creator.principal, None, denial);
     true
 }

@@ -335,12 +335,12 @@ impl TenantHandle {
             // Another worker can have replied meanwhile.
             let Some(reader) = self.broker.lock().tail_readers.get(key).cloned() else { continue };
             let permissions = self.permissions.get(&cx.shared.authorizer, conn);
-            if let Err(denied_action) = self.permission_handler().check_access(
+            if let Err(denial) = self.permission_handler().check_access(
                 &permissions,
                 &reader.stream,
                 Access::Replay(&reader.filter),
             ) {
-                cx.deny(conn, denied_action);
+                cx.deny(conn, denial);
                 let denied = Reply::Error(RequestError::PermissionDenied);
                 self.broker.lock().tail_readers.end(cx, key, denied);
             }

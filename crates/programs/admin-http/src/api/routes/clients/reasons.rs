@@ -26,7 +26,7 @@ fn explain_as(kind: HistoryEventKind, recorded: &HistoryEvent) -> ClientEvent {
         reason: reason.to_owned(),
         explanation: explanation.to_owned(),
         advice: advice.to_owned(),
-        detail: recorded.detail.clone(),
+        detail: recorded.detail_text(),
         time_ms: Some(recorded.at_ms),
         first_ms: Some(recorded.first_ms()),
         count: recorded.count,
