@@ -15,6 +15,7 @@ use broker_api::{
 };
 use bytes::BytesMut;
 use model::limits::Limits;
+use security::TenantName;
 use storage::memory::MemoryEngine;
 
 thread_local! {
@@ -107,7 +108,7 @@ impl Server {
             client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: broker::SharedSubscriptionConfig::default(),
-            tenant: Arc::default(),
+            tenant: TenantName::DEFAULT,
             budget: Arc::default(),
             now,
         };

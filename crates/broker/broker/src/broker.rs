@@ -3,8 +3,7 @@
 //! [`dispatch`] is where requests, events and timers enter. It calls [`handlers`], which coordinate
 //! the components in [`state`].
 //!
-//! The home is the shard with the tenant's catalog, sessions and queues. A host is another shard
-//! that stores partitions of the tenant.
+//! The glossary in `ARCHITECTURE.md` defines the home and the host.
 
 pub(crate) mod admin;
 mod borrow;
@@ -22,6 +21,7 @@ use std::sync::{Arc, Mutex, Weak};
 use broker_api::{BlockedReason, Durability, Now, Retention, SecureRandom, ShardId};
 use hashbrown::HashSet;
 use model::budget::MemoryAccount;
+use security::TenantName;
 use storage::{Engine, LogId};
 
 use self::handle::TenantHandle;
@@ -374,8 +374,8 @@ impl TenantBroker {
         queue_waits.into_iter().for_each(|wait| wait());
     }
 
-    /// Returns the tenant name, which is empty for the default tenant.
-    pub fn tenant(&self) -> &Arc<str> {
+    /// Returns the tenant name.
+    pub fn tenant(&self) -> &TenantName {
         &self.shared.tenant
     }
 
@@ -457,8 +457,7 @@ impl TenantBroker {
 
     /// Names an object of this tenant for an alarm.
     fn describe(&self, kind: &str, name: &[u8]) -> String {
-        let separator = if self.tenant().is_empty() { "" } else { " of tenant " };
-        format!("{kind} {}{separator}{}", name.escape_ascii(), self.tenant())
+        format!("{kind} {}{}", name.escape_ascii(), self.tenant().mention())
     }
 
     /// Returns the stream or queue that owns each log of [`Engine::damage`], by the id that the log

@@ -27,6 +27,7 @@ use std::sync::Arc;
 
 use broker_api::{AuditedChange, ConnId, LoggedClient, Message, Now, Reply, RequestError, ShardId};
 use model::budget::MemoryAccount;
+use security::TenantName;
 use storage::{Bounds, Committed, Engine, LogId, Op, SubmitError, WriteMode};
 
 use self::batch_cache::BatchCache;
@@ -43,8 +44,8 @@ pub(crate) trait Context {
     /// Returns the time at which the worker began to handle the request, event or timer.
     fn now(&self) -> Now;
 
-    /// Returns the name of the tenant, which is empty for the default tenant.
-    fn tenant(&self) -> &str;
+    /// Returns the name of the tenant.
+    fn tenant(&self) -> &TenantName;
 
     /// Describes the client of a connection for a log line.
     fn client(&self, conn: ConnId) -> LoggedClient;

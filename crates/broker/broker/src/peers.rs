@@ -10,8 +10,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker_api::{ClientLabel, ConnId};
 use hashbrown::HashMap;
+use security::TenantName;
 
-use crate::user_usage::{UserUsage, has_default_users};
+use crate::user_usage::UserUsage;
 
 /// An open connection.
 #[derive(Clone, Copy, Debug, Default)]
@@ -118,8 +119,8 @@ impl Peers {
 
     /// Returns the sums to which the streams and queues of a tenant count. A named tenant has its own,
     /// because it stores only the name of an owner, which can be that of one of its own users.
-    pub(crate) fn owner_usage(&self, tenant: &str) -> Arc<UserUsage> {
-        if has_default_users(tenant) { self.user_usage.clone() } else { Arc::default() }
+    pub(crate) fn owner_usage(&self, tenant: &TenantName) -> Arc<UserUsage> {
+        if tenant.has_default_users() { self.user_usage.clone() } else { Arc::default() }
     }
 
     fn of(&self, worker: u16) -> Option<MutexGuard<'_, WorkerPeers>> {

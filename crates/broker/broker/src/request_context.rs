@@ -15,7 +15,7 @@ use model::budget::MemoryAccount;
 use model::limits::SizeLimit;
 use model::log_throttle::LogThrottle;
 use model::record::Address;
-use security::{Action, Denial, Identity, Permissions};
+use security::{Action, Denial, Identity, Permissions, TenantName};
 use storage::{Bounds, Committed, Engine, LogId, NonBlocking, Op, SubmitError, WriteMode};
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind};
@@ -481,7 +481,7 @@ impl Context for RequestContext<'_> {
         self.now
     }
 
-    fn tenant(&self) -> &str {
+    fn tenant(&self) -> &TenantName {
         &self.shared.tenant
     }
 

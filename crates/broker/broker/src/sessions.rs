@@ -42,6 +42,7 @@ use bytes::Bytes;
 use hashbrown::{DefaultHashBuilder, HashMap, HashSet};
 use model::filter::Filter;
 use model::sharded::ShardedTable;
+use security::TenantName;
 use storage::{LogId, Op};
 
 use self::backlog_index::BacklogIndex;
@@ -102,7 +103,7 @@ pub(crate) struct Session {
 
 impl Session {
     /// Describes the session's client for a log line, whether it is connected or not.
-    pub(crate) fn logged_client(&self, tenant: &str) -> LoggedClient {
+    pub(crate) fn logged_client(&self, tenant: &TenantName) -> LoggedClient {
         let user = self.user.as_deref().unwrap_or_default();
         ClientLabel::new(&self.name, user.as_bytes(), tenant).into()
     }

@@ -11,6 +11,7 @@ use broker_api::{ClientLabel, ConnId, CurrentNode, Limit, Login, Protocol, Shard
 use bytes::Bytes;
 use model::record::Exchange;
 use model::subject::Subject;
+use security::TenantName;
 use storage::{Committed, Engine, LogId, Op, SubmitError, WriteBatch, WriteMode};
 
 use crate::auth::AuthEvent;
@@ -95,8 +96,8 @@ pub(crate) struct SharedState {
     pub(crate) paused: PausedConnections,
     pub(crate) member_limits: MemberLimits,
     pub(crate) spools: Vec<LogId>,
-    /// The tenant name, which is empty for the default tenant.
-    pub(crate) tenant: Arc<str>,
+    /// The tenant name.
+    pub(crate) tenant: TenantName,
     pub(crate) authorizer: Authorizer,
     /// Only that of the default tenant has events.
     pub(crate) audit: AuditLog,
@@ -292,7 +293,7 @@ impl SharedState {
     }
 
     /// Makes the log name a user for a connection that is not logged in. Returns the new label.
-    pub(crate) fn name_user(&self, conn: ConnId, user: &[u8], tenant: &str) -> ClientLabel {
+    pub(crate) fn name_user(&self, conn: ConnId, user: &[u8], tenant: &TenantName) -> ClientLabel {
         let label = ClientLabel::new(b"", user, tenant).with_client_of(&self.peers.label(conn));
         self.peers.set_label(conn, label.clone());
         label
@@ -303,7 +304,7 @@ impl SharedState {
         &self,
         conn: ConnId,
         user: &str,
-        tenant: &str,
+        tenant: &TenantName,
         sink: &mut dyn ConnectionSink,
     ) {
         let label = self.name_user(conn, user.as_bytes(), tenant);

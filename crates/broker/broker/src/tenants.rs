@@ -1,5 +1,5 @@
 //! Tenants. Each has its own broker on its own namespace of the shared engine, so it cannot name,
-//! count or reach the resources of another. The default tenant always exists and has an empty name.
+//! count or reach the resources of another. The default tenant always exists.
 //!
 //! A connection starts in the tenant of its listener port, or else in the default tenant. It moves
 //! when its client authenticates as a user of another tenant. The default tenant stores the users,
@@ -7,8 +7,8 @@
 //!
 //! A protocol can have its own tenant, which takes the place of the default tenant for its clients.
 //!
-//! The broker of the default tenant is called `first`. In a cluster, a tenant's home is the shard
-//! that owns its catalog. Shard 0 owns the list of tenants, and the others are data shards.
+//! The broker of the default tenant is called `first`. In a cluster, shard 0 owns the list of tenants.
+//! The glossary in `ARCHITECTURE.md` defines the home and the data shards.
 
 pub(crate) mod daily_usage;
 pub(crate) mod dispatcher;
@@ -28,7 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuar
 use broker_api::{Now, ShardId};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use security::Identity;
+use security::{Identity, TenantName};
 use storage::{Engine, Op, SubmitError, TenantEngine};
 use thiserror::Error;
 
@@ -77,7 +77,7 @@ impl EventSender for TenantSender {
 pub type OptionsFactory = Box<dyn Fn() -> TenantOptions + Send + Sync>;
 
 /// Maps listener ports to tenants. A client's user or certificate can override the port's tenant.
-pub type TenantPorts = Vec<(u16, String)>;
+pub type TenantPorts = Vec<(u16, TenantName)>;
 
 /// An error from creating or removing a tenant.
 #[derive(Debug, Error)]
@@ -125,7 +125,7 @@ pub struct Tenants {
     workers: u16,
     ports: TenantPorts,
     /// See [`broker_api::Node::protocol_tenants`].
-    protocol_tenants: BTreeMap<u8, String>,
+    protocol_tenants: BTreeMap<u8, TenantName>,
     others: RwLock<OtherTenants>,
     change_lock: Mutex<()>,
     meta: MetaCopy,
@@ -229,6 +229,7 @@ impl Tenants {
             if self.broker(name).is_some() {
                 continue;
             }
+            let name = name.grant_name();
             match self.store_and_open(name, self.first.home()) {
                 Ok(()) => tracing::info!(
                     "created the tenant {name} for security.separate_protocols; data that its \
@@ -261,7 +262,7 @@ impl Tenants {
     }
 
     /// Returns the home of a tenant, or `None` if it does not exist.
-    pub fn home_of(&self, name: &str) -> Option<ShardId> {
+    pub fn home_of(&self, name: &TenantName) -> Option<ShardId> {
         self.broker(name).map(|broker| broker.home())
     }
 
@@ -287,29 +288,27 @@ impl Tenants {
         &self.first
     }
 
-    /// Returns the broker of a tenant. The empty name is the default tenant.
-    pub fn broker(&self, name: &str) -> Option<Arc<TenantBroker>> {
-        if name.is_empty() {
-            return Some(self.first.clone());
-        }
+    /// Returns the broker of a tenant.
+    pub fn broker(&self, tenant: &TenantName) -> Option<Arc<TenantBroker>> {
+        let Some(name) = tenant.named() else { return Some(self.first.clone()) };
         let others = self.read_others();
         others.brokers.get(others.names.get(name)?).cloned()
     }
 
     /// Returns up to `limit` tenant names that sort after `after`. The default tenant is not
     /// listed.
-    pub fn names(&self, after: &str, limit: usize) -> Vec<Arc<str>> {
+    pub fn names(&self, after: &str, limit: usize) -> Vec<TenantName> {
         use std::ops::Bound::{Excluded, Unbounded};
         let others = self.read_others();
         let names = others.names.range::<str, _>((Excluded(after), Unbounded));
-        names.take(limit).map(|(name, _)| name.clone()).collect()
+        names.take(limit).map(|(name, _)| TenantName::from(&**name)).collect()
     }
 
     /// Returns the tenant of an identity, or `None` if that tenant does not exist.
     fn tenant_of(&self, identity: &Identity) -> Option<TenantId> {
-        match self.first.policy().tenant(identity) {
-            "" => Some(0),
-            name => self.read_others().names.get(name).copied(),
+        match self.first.policy().tenant(identity).named() {
+            None => Some(DEFAULT_TENANT_ID),
+            Some(name) => self.read_others().names.get(name).copied(),
         }
     }
 
@@ -381,8 +380,8 @@ impl Tenants {
         let engine = Arc::new(TenantEngine::new(self.engine.clone(), number));
         let events = Arc::new(TenantSender(self.events.clone(), number));
         // Streams from the configuration belong to the default tenant only.
-        let options =
-            TenantOptions { streams: Vec::new(), tenant: name.clone(), ..(self.options)() };
+        let tenant = TenantName::from(&*name);
+        let options = TenantOptions { streams: Vec::new(), tenant, ..(self.options)() };
         // A tenant that was created on a single node has shard 0 as its stored home. In a cluster,
         // its data is on the default tenant's home instead. No data shard has a lower id than that,
         // so `max` changes no other home.
@@ -393,7 +392,7 @@ impl Tenants {
         broker.set_workers(self.workers);
 
         self.first.share_policy_with(&broker);
-        self.first.shared.audit.set_tenant_id(&name, Some(number));
+        self.first.shared.audit.set_tenant_id(broker.tenant(), Some(number));
         let mut others = self.write_others();
         others.names.insert(name, number);
         self.first.shared.peers.named_tenants.store(others.names.len() as u64, Ordering::Relaxed);
@@ -421,10 +420,11 @@ impl Tenants {
     /// Panics if an earlier tenant change panicked.
     pub fn remove(&self, name: &str) -> Result<(), TenantError> {
         let _change_lock = self.change_lock.lock().expect("lock is not poisoned");
-        if self.protocol_tenants.values().any(|tenant| tenant == name) {
+        let tenant = TenantName::from(name);
+        if self.protocol_tenants.values().any(|of_protocol| *of_protocol == tenant) {
             return Err(TenantError::OfProtocol(name.to_owned()));
         }
-        if let Some(user) = self.first.policy().user_of_tenant(name) {
+        if let Some(user) = self.first.policy().user_of_tenant(&tenant) {
             return Err(TenantError::HasUsers(name.to_owned(), user.name.clone()));
         }
         let known =
@@ -449,13 +449,13 @@ impl Tenants {
     fn removal_row(&self, name: &str, number: TenantId) -> Op {
         tenant_row(
             name.as_bytes(),
-            Some((number | DELETING, self.home_of(name).unwrap_or_default())),
+            Some((number | DELETING, self.home_of(&name.into()).unwrap_or_default())),
         )
     }
 
     /// Closes the broker of a removed tenant. The caller holds the change lock.
     fn close_tenant(&self, name: Arc<str>, number: TenantId) {
-        self.first.shared.audit.set_tenant_id(&name, None);
+        self.first.shared.audit.set_tenant_id(&TenantName::from(&*name), None);
         self.store_usage();
 
         let mut others = self.write_others();
@@ -704,7 +704,7 @@ fn epoch_key(peer: ShardId) -> Vec<u8> {
 }
 
 fn check_name(name: &str) -> Result<(), TenantError> {
-    if security::is_protocol_tenant(name) {
+    if TenantName::from(name).is_of_protocol() {
         return Err(TenantError::OfProtocol(name.to_owned()));
     }
     let possible = (1..=255).contains(&name.len())

@@ -16,11 +16,6 @@ pub(crate) enum Quantity {
     StoredBytes,
 }
 
-/// Returns `true` for the default tenant and for those that replace it for one protocol.
-pub(crate) fn has_default_users(tenant: &str) -> bool {
-    tenant.is_empty() || security::is_protocol_tenant(tenant)
-}
-
 /// The sums by quantity and user. No other lock is taken under the lock of a sum.
 #[derive(Debug, Default)]
 pub(crate) struct UserUsage {

@@ -13,6 +13,7 @@ use driver::{
     ConnectionLimits, Driver, Listener, ListenerInfo, LocalClients, Settings,
     ShardConnectionStream, ShardConnections,
 };
+use security::TenantName;
 use storage::memory::MemoryEngine;
 
 const WORKERS: u16 = 2;
@@ -116,7 +117,7 @@ fn options(settings: &Settings) -> TenantOptions {
         authenticator: None,
         services: None,
         quota: broker::Quota::default(),
-        tenant: Arc::default(),
+        tenant: TenantName::DEFAULT,
         audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use model::budget::MemoryBudget;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
-use security::{Quota, RateLimit};
+use security::{Quota, RateLimit, TenantName};
 use storage::memory::MemoryEngine;
 
 use crate::frame::{CONNECTION_WINDOW, SHARD_CONNECTION_WINDOW};
@@ -169,7 +169,7 @@ pub(crate) fn options(now: Now) -> TenantOptions {
         authenticator: None,
         services: None,
         quota: Quota::default(),
-        tenant: Arc::default(),
+        tenant: TenantName::DEFAULT,
         audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,
@@ -190,7 +190,7 @@ impl Cluster {
         let now = Now { instant: Instant::now(), unix_ms: 1_000_000 };
         let events = Arc::<Events>::default();
         let slot = KernelSlot::new(events.clone(), 1, broker_api::ShardId::META);
-        let ports = vec![(UNKNOWN_PORT, "missing".to_owned())];
+        let ports = vec![(UNKNOWN_PORT, "missing".into())];
         let engine = Arc::new(MemoryEngine::new());
         slot.open(engine.clone(), ports, Box::new(move || options(now))).unwrap();
         let mut leader = Node::new(&slot);

@@ -53,6 +53,7 @@ use model::budget::MemoryClass;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
+use security::TenantName;
 use storage::{Bounds, Health};
 
 #[cfg(feature = "standard")]
@@ -444,7 +445,7 @@ fn queues(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result {
         for (tenant, queue) in &tenants.deepest_queues {
             let label = broker::queue_label(&queue.status.declaration.name);
             let label = String::from_utf8_lossy(&label);
-            family.sample(&[("tenant", tenant), ("queue", &label)], read(queue))?;
+            family.sample(&[("tenant", tenant.api_name()), ("queue", &label)], read(queue))?;
         }
     }
     Ok(())
@@ -458,7 +459,7 @@ fn streams(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Result {
         let mut family = out.gauges(name, help)?;
         for (tenant, (stream, size)) in sizes.iter().take(TOP_COUNT) {
             let stream = String::from_utf8_lossy(stream);
-            family.sample(&[("tenant", tenant), ("stream", &stream)], read(size))?;
+            family.sample(&[("tenant", tenant.api_name()), ("stream", &stream)], read(size))?;
         }
     }
     Ok(())
@@ -486,7 +487,10 @@ fn consumers(out: &mut MetricsEncoder<'_>, tenants: &TenantStats) -> fmt::Result
                 max_pinned_age, for the 50 with the most losses.";
     let mut family = out.counters("consumer_pinned_records_dropped_total", help)?;
     for (tenant, dropped) in &tenants.dropped_records {
-        family.sample(&[("tenant", tenant), ("consumer", &dropped.consumer)], dropped.records)?;
+        family.sample(
+            &[("tenant", tenant.api_name()), ("consumer", &dropped.consumer)],
+            dropped.records,
+        )?;
     }
     Ok(())
 }
@@ -505,7 +509,7 @@ fn shared_consumers(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt:
 
     let mut largest = Vec::new();
     for (tenant, loads) in &tenants {
-        largest.extend(loads.largest.iter().map(|(name, load)| (&**tenant, name, load)));
+        largest.extend(loads.largest.iter().map(|(name, load)| (tenant.api_name(), name, load)));
     }
     largest.sort_by_key(|(.., load)| Reverse(load.outstanding()));
 
@@ -538,8 +542,12 @@ fn lag_sample(
     let group = String::from_utf8_lossy(&lag.group);
     let stream = String::from_utf8_lossy(&lag.stream);
     let partition = lag.partition.to_string();
-    let labels =
-        [("tenant", &**tenant), ("group", &group), ("stream", &stream), ("partition", &partition)];
+    let labels = [
+        ("tenant", tenant.api_name()),
+        ("group", &group),
+        ("stream", &stream),
+        ("partition", &partition),
+    ];
     family.sample(&labels, value)
 }
 
@@ -565,7 +573,7 @@ fn memory(out: &mut MetricsEncoder<'_>, services: &NodeServices) -> fmt::Result 
 }
 
 fn tenant_memory(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Result {
-    let mut tenants = BTreeMap::<Arc<str>, broker::TenantMemory>::new();
+    let mut tenants = BTreeMap::<TenantName, broker::TenantMemory>::new();
     for (tenant, memory) in kernels.iter().flat_map(|kernel| kernel.tenants.memory_usage(TOP_COUNT))
     {
         tenants
@@ -577,13 +585,13 @@ fn tenant_memory(out: &mut MetricsEncoder<'_>, kernels: &[&Services]) -> fmt::Re
     let help = "Accounted memory usage of the tenants that use the most.";
     let mut family = out.gauges("tenant_memory_used_bytes", help)?;
     for (tenant, memory) in &tenants {
-        family.sample(&[("tenant", &**tenant)], memory.used_bytes)?;
+        family.sample(&[("tenant", tenant.api_name())], memory.used_bytes)?;
     }
 
     let help = "Memory quota of the tenants that use the most.";
     let mut family = out.gauges("tenant_memory_quota_bytes", help)?;
     for (tenant, memory) in &tenants {
-        family.sample(&[("tenant", &**tenant)], memory.quota_bytes)?;
+        family.sample(&[("tenant", tenant.api_name())], memory.quota_bytes)?;
     }
     Ok(())
 }

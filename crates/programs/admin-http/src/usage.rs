@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use admin_api::TenantUsage;
 use broker::Tenants;
+use security::TenantName;
 
 /// Returns what one kernel adds to the usage of each tenant. The home counts all its traffic.
 pub(super) fn of_kernel(tenants: &Tenants) -> Vec<TenantUsage> {
-    let describe = |(tenant, usage): (std::sync::Arc<str>, broker::TenantUsage)| {
+    let describe = |(tenant, usage): (TenantName, broker::TenantUsage)| {
         let is_home = tenants.broker(&tenant).is_some_and(|broker| broker.is_home());
         let traffic = if is_home { usage } else { broker::TenantUsage::default() };
         TenantUsage {
-            tenant: tenant.to_string(),
+            tenant: tenant.api_name().to_owned(),
             messages_in: traffic.messages_in,
             bytes_in: traffic.bytes_in,
             messages_out: traffic.messages_out,

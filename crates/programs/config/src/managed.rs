@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use mirror::{HubSettings, LAYERS_MAX, SiteSettings};
 use model::filter::Filter;
 use pipeline::Plan;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::Destination;
 use toml::Value;
@@ -101,7 +102,7 @@ impl ManagedSettings {
         let mut pipelines = BTreeMap::new();
         for keys in document.pipeline {
             let name = keys.get("name").and_then(Value::as_str).ok_or("a pipeline has no name")?;
-            let text = RuleText::of_pipeline(name, "", &keys.to_string())?;
+            let text = RuleText::of_pipeline(name, &TenantName::DEFAULT, &keys.to_string())?;
             if pipelines.insert(name.to_owned(), text).is_some() {
                 return Err(format!("two pipelines have the name {name:?}"));
             }

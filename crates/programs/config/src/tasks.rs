@@ -100,7 +100,7 @@ fn plan(table: &Table<PipelineConfig>) -> Result<Arc<Plan>, ConfigError> {
     let mut definition = Definition {
         source: given_keys.map(|key| format!("{} = {}\n", key.name, key.show(keys))).collect(),
         name: keys.name.clone(),
-        tenant: keys.tenant.clone(),
+        tenant: keys.tenant.as_str().into(),
         input: input(table, &keys.from, &keys.stream, &keys.start)?,
         to: template(table, &to)?,
         retain: keys.retain,

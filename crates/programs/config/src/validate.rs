@@ -9,6 +9,7 @@ use driver::TOPICS_MAX;
 use driver::otel::Endpoint;
 use model::filter::Filter;
 use model::limits::{Limits, MESSAGE_BYTES_MAX, PARTITIONS_MAX};
+use security::TenantName;
 
 use super::load::LoadedConfig;
 use super::sections::protocols;
@@ -55,7 +56,7 @@ pub struct ValidatedConfig {
     /// Topics whose messages are counted.
     pub topics: Vec<Filter>,
     /// The tenants of `security.separate_protocols`, by the index of the protocol's section.
-    pub protocol_tenants: BTreeMap<u8, String>,
+    pub protocol_tenants: BTreeMap<u8, TenantName>,
     /// Declared streams.
     pub streams: Vec<StreamDeclaration>,
     /// The log filter.
@@ -137,7 +138,7 @@ impl LoadedConfig {
     fn protocol_tenants(
         &self,
         sections: &[ProtocolSection],
-    ) -> Result<BTreeMap<u8, String>, ConfigError> {
+    ) -> Result<BTreeMap<u8, TenantName>, ConfigError> {
         const KEY: &str = "security.separate_protocols";
 
         let chosen = &self.config.security.separate_protocols;
@@ -159,7 +160,7 @@ impl LoadedConfig {
         let mut tenants = BTreeMap::new();
         for (index, protocol) in (0..).zip(all()) {
             if chosen.iter().any(|name| name == protocol) {
-                tenants.insert(index, security::protocol_tenant(protocol));
+                tenants.insert(index, TenantName::of_protocol(protocol));
             }
         }
         Ok(tenants)

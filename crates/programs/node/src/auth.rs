@@ -41,7 +41,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use broker::{AuthRequest, AuthResult, Authenticator, LoginStatus, TenantBroker};
 use broker_api::{Certificate, ClientLabel, ConnId, Credentials, LoggedClient, PeerInfo};
 use bytes::Bytes;
-use security::{AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash};
+use security::{
+    AccessPolicy, Grant, Identity, LoginMethod, LoginMethods, PasswordHash, TenantName,
+};
 use tokio::sync::oneshot;
 
 use self::StageOutcome::{ContinueIn, Decided};
@@ -188,7 +190,7 @@ enum Stage {
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ExternalUser {
     user: String,
-    tenant: String,
+    tenant: TenantName,
     roles: Vec<String>,
     grants: Vec<Grant>,
     expires_ms: Option<i64>,
@@ -682,7 +684,7 @@ impl AuthChain {
 
         let roles = self.roles.iter().cloned().chain(external.roles).collect();
         Ok(Identity {
-            tenant: tenant.into(),
+            tenant,
             roles,
             grants: external.grants.into(),
             builtin: builtin_user.is_some(),
@@ -705,11 +707,11 @@ impl AuthChain {
         };
         let user = user.filter(|name| security::check_name(name).is_ok())?;
 
-        let mut tenant = String::new();
+        let mut tenant = TenantName::DEFAULT;
         if self.has_certificate_tenant {
-            tenant = certificate.organization.clone().unwrap_or_default();
+            tenant = certificate.organization.as_deref().map(TenantName::from).unwrap_or_default();
             // Without an organization, only a built-in user of this name can supply the tenant.
-            if tenant.is_empty() && policy.user(&user).is_none() {
+            if tenant.is_default() && policy.user(&user).is_none() {
                 return None;
             }
         }

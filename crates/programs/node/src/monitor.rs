@@ -2,7 +2,7 @@
 //! the WAL writer makes progress.
 //!
 //! The *load* of a sample is its value relative to the alarm's threshold, which is a load of 1. The
-//! *kernel* is the storage engine with the brokers of all tenants, and is not always open.
+//! kernel (see the glossary in `ARCHITECTURE.md`) is not always open.
 
 mod alarm_log;
 mod alarms;
@@ -470,8 +470,7 @@ fn largest_unlimited_streams(kernels: &[Arc<Tenants>]) -> String {
     streams.sort_by_key(|(_, (_, bytes))| std::cmp::Reverse(*bytes));
 
     let named = streams.into_iter().take(STREAMS_NAMED).map(|(tenant, (name, bytes))| {
-        let separator = if tenant.is_empty() { "" } else { " of tenant " };
-        format!("; stream {name}{separator}{tenant} has {} MiB and no limit", bytes >> 20)
+        format!("; stream {name}{} has {} MiB and no limit", tenant.mention(), bytes >> 20)
     });
     named.collect()
 }
@@ -510,8 +509,7 @@ fn largest_backlogs(kernels: &[Arc<Tenants>]) -> String {
     backlogs.sort_by_key(|(_, backlog)| std::cmp::Reverse(backlog.bytes));
 
     let named = backlogs.into_iter().take(BACKLOGS_NAMED).map(|(tenant, backlog)| {
-        let separator = if tenant.is_empty() { "" } else { " of tenant " };
-        format!("; {}{separator}{tenant} has {} messages", backlog.consumer, backlog.messages)
+        format!("; {}{} has {} messages", backlog.consumer, tenant.mention(), backlog.messages)
     });
     named.collect()
 }

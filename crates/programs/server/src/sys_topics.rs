@@ -10,7 +10,7 @@ use broker_api::{Message, PeerInfo, Publish, Request};
 use bytes::Bytes;
 use driver::read_clocks;
 use model::record::{Address, Exchange, Record};
-use security::Identity;
+use security::{Identity, TenantName};
 
 use admin_http::{ServerStatus, Services, sys_topic_values};
 use config::spelling;
@@ -54,16 +54,16 @@ impl LoadAverage {
 }
 
 /// Returns the identity that publishes the topics. No client can authenticate as it.
-fn server_identity(tenant: &str) -> Identity {
+fn server_identity(tenant: &TenantName) -> Identity {
     let grant = "allow publish subject $SYS/**".parse().expect("a valid grant");
-    Identity { grants: vec![grant].into(), tenant: tenant.into(), ..Identity::anonymous() }
+    Identity { grants: vec![grant].into(), tenant: tenant.clone(), ..Identity::anonymous() }
 }
 
 /// Publishes the topics at an interval until the process exits.
 pub(crate) async fn publish(status: Arc<ServerStatus>, every: Duration) {
     let Some(services) = status.services() else { return };
     let node = services.config.node();
-    let tenant = node.tenant_of_protocol(protocols::OF_SYS_TOPICS).unwrap_or_default();
+    let tenant = node.tenant_of_protocol(protocols::OF_SYS_TOPICS).unwrap_or(&TenantName::DEFAULT);
     // A data shard lacks a new tenant until shard 0 has sent it.
     while services.tenants.broker(tenant).is_none() {
         tokio::time::sleep(every).await;

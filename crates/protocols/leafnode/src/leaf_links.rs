@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use broker_api::ConnId;
+use security::TenantName;
 
 use crate::options::Settings;
 
@@ -14,8 +15,8 @@ use crate::options::Settings;
 pub struct LeafLink {
     /// The connection, which is the publisher of the messages that arrive over the link.
     pub conn: ConnId,
-    /// The tenant, which is empty for the default tenant.
-    pub tenant: Arc<str>,
+    /// The tenant.
+    pub tenant: TenantName,
     /// The authenticated user, or empty for an anonymous link.
     pub user: Arc<str>,
     /// The name that the other server has announced. It is not verified.

@@ -2,6 +2,7 @@
 
 use broker_api::{Peer, Topology};
 use nats_codec::{Info, NATS_SERVER_VERSION};
+use security::TenantName;
 
 use crate::auth;
 
@@ -10,8 +11,8 @@ const LANGUAGE: &str = "rust";
 
 /// Returns the name of the account that a tenant is. The default tenant is nats-server's global
 /// account.
-pub fn account_name(tenant: &str) -> &str {
-    if tenant.is_empty() { "$G" } else { tenant }
+pub fn account_name(tenant: &TenantName) -> &str {
+    tenant.named().unwrap_or("$G")
 }
 
 /// Returns the addresses of all brokers for the listener that a client uses. A client of a listener
@@ -81,7 +82,7 @@ pub(crate) fn initial(peer: &Peer) -> Info {
 }
 
 /// Builds the INFO that follows the first PONG for clients that support asynchronous INFO.
-pub(crate) fn connect_info(peer: &Peer, tenant: &str) -> Info {
+pub(crate) fn connect_info(peer: &Peer, tenant: &TenantName) -> Info {
     let remote_account = Some(account_name(tenant).to_owned());
     Info { connect_info: true, remote_account, ..initial(peer) }
 }

@@ -32,6 +32,7 @@ use model::filter::{Filter, WildcardScope};
 use model::record::{Address, Exchange};
 use model::render;
 use nats_codec::{ClientDecoder, ClientOp, Connect, DecodeError, Limits, encode, headers};
+use security::TenantName;
 
 use crate::activity::Activity;
 use crate::auth;
@@ -85,7 +86,7 @@ pub(crate) struct NatsSession {
     /// Set if the client has logged in with a user JWT.
     user_limits: Option<Box<UserLimits>>,
     /// The tenant of the login, until the second INFO has announced it.
-    tenant: Box<str>,
+    tenant: TenantName,
     /// The number of `$SYS` requests and traces in flight. No operation is read in the meantime.
     system_calls: u8,
     /// The state of the JetStream API, once the client has used it.
@@ -180,7 +181,7 @@ impl NatsSession {
             activity: Activity::new(now),
             is_websocket: false,
             user_limits: None,
-            tenant: Box::default(),
+            tenant: TenantName::DEFAULT,
             system_calls: 0,
             #[cfg(feature = "jetstream")]
             jetstream: None,
@@ -566,7 +567,7 @@ impl NatsSession {
 
         self.user_limits = UserLimits::of_login(authenticated, &mut self.peer);
         if let Some(login) = &authenticated.login {
-            self.tenant = login.tenant.as_str().into();
+            self.tenant = login.tenant.clone();
         }
         self.authenticating = false;
         self.deadline = now.instant + PING_INTERVAL;

@@ -48,7 +48,7 @@ impl UserLimits {
 
         // An account without the stream API needs no limits, because the broker rejects its calls.
         // The entry of such an account lists its own tenant in `disabled_tenants`.
-        let account_limits = server.stream_limits.tenants.get(&*identity.tenant);
+        let account_limits = server.stream_limits.tenants.get(&identity.tenant);
         let account_limits = account_limits.filter(|limits| limits.disabled_tenants.is_empty());
         // The connection gets its own copy of the server's settings only if they differ.
         if limits != server.limits || account_limits.is_some() {

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use admin_api::{QueueType, Quota, Role, TenantSettings, User};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use security::{ADMIN, DEFAULT_TENANT};
+use security::{ADMIN, DEFAULT_TENANT, TenantName};
 use serde::Deserialize as _;
 use serde_json::{Map, Value, json};
 
@@ -257,7 +257,7 @@ pub(crate) async fn limits(
     let (prefix, field) = owner.names();
     let view = |Quota { id, limits }: &Quota| {
         let name = id.strip_prefix(prefix).filter(|name| only.is_none_or(|only| only == *name))?;
-        if owner == Owner::Vhost && security::is_protocol_tenant(name) {
+        if owner == Owner::Vhost && TenantName::from(name).is_of_protocol() {
             return None;
         }
         let all = [("max-connections", limits.connections), ("max-queues", limits.queues)];

@@ -2,7 +2,7 @@
 
 use admin_api::{Page, Tenant, WhoAmI};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
-use security::{DEFAULT_TENANT, Grant};
+use security::{DEFAULT_TENANT, Grant, TenantName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -158,7 +158,7 @@ impl<'a> Admin<'a> {
             names.extend(grants.filter_map(|grant| grant.tenant));
         }
         // The tenant of this protocol is listed as `/`, and those of others are no virtual hosts.
-        names.retain(|name| !security::is_protocol_tenant(name));
+        names.retain(|name| !TenantName::from(name.as_str()).is_of_protocol());
         names.sort_unstable();
         names.dedup();
 

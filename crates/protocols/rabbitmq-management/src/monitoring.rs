@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use admin_api::{Channel, Connection, NodeOverview, Overview, TenantTraffic};
 use amqp::rules::RABBITMQ_VERSION;
 use broker_api::{BlockedReason, Node};
-use security::DEFAULT_TENANT;
+use security::{DEFAULT_TENANT, TenantName};
 use serde_json::{Value, json};
 
 use crate::access::tags_of;
@@ -235,9 +235,9 @@ fn health_details(state: &ServerState, check: &[&str], has_failed: bool) -> Valu
 }
 
 fn vhost_of(connection: &Connection) -> &str {
-    let tenant = &connection.tenant;
-    let is_default = tenant.is_empty() || *tenant == security::protocol_tenant(PROTOCOL);
-    if is_default { DEFAULT_TENANT } else { tenant }
+    let tenant = TenantName::from(connection.tenant.as_str());
+    let is_default = tenant.is_default() || tenant == TenantName::of_protocol(PROTOCOL);
+    if is_default { DEFAULT_TENANT } else { &connection.tenant }
 }
 
 fn user_of(connection: &Connection) -> &str {

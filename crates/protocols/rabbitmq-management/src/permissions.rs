@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::User;
 use security::{
     Action, Actions, DEFAULT_TENANT, Effect, Grant, KeyCondition, NameRegex, Pattern, ResourceKind,
+    TenantName,
 };
 use serde_json::{Value, json};
 
@@ -184,7 +185,8 @@ async fn replace(
 ) -> ApiResult<bool> {
     let Target { admin, vhost, name } = target;
     let user = user(admin, name).await?;
-    let is_confined_elsewhere = !user.tenant.is_empty() && user.tenant != vhost;
+    let tenant = TenantName::from(user.tenant.as_str());
+    let is_confined_elsewhere = tenant.named().is_some_and(|name| name != vhost);
     if is_confined_elsewhere && !add.is_empty() {
         return Err(ApiError::invalid(format!(
             "user {name:?} is confined to tenant {:?}",

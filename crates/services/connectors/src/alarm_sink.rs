@@ -136,7 +136,7 @@ fn authorize(local: &ConnectorClient, input: &Input) -> Result<(), TaskError> {
     let filter = input.filter.covering();
     let checked =
         local.client.with_handle(|handle, conn| handle.check_reads_all(conn, &stream, filter));
-    if checked.is_ok() && local.definition.tenant.is_empty() {
+    if checked.is_ok() && local.definition.tenant.is_default() {
         return Ok(());
     }
     let cause = "it needs the default tenant, and a creator with the grant `describe admin alarms`";

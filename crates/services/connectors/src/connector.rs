@@ -198,7 +198,7 @@ fn initial_status(definition: &Definition) -> StreamTaskStatus {
     StreamTaskStatus {
         name: definition.name.clone(),
         kind: kind.to_owned(),
-        tenant: definition.tenant.clone(),
+        tenant: definition.tenant.api_name().to_owned(),
         remote: Some(definition.remote.to_string()),
         from,
         to,

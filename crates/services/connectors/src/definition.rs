@@ -7,6 +7,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use model::subject::Subject;
+use security::TenantName;
 use service::task::{Destination, FilterSet, Input, Start, SubjectTemplate, TaskError};
 use service::{AllowedHosts, ServiceContext};
 use ureq::http::{HeaderMap, HeaderName, HeaderValue};
@@ -21,8 +22,8 @@ pub struct Definition {
     /// The name of the bookmarks and of the state in the remote system. It is `name`, with a random
     /// suffix if the connector was created at run time, so that a later one of that name starts afresh.
     pub state_name: String,
-    /// The tenant; empty for the default tenant.
-    pub tenant: String,
+    /// The tenant.
+    pub tenant: TenantName,
     /// The direction, the remote protocol and their settings.
     pub kind: Kind,
     /// The remote system.

@@ -7,6 +7,7 @@ use std::io;
 use std::sync::OnceLock;
 
 use bytes::BytesMut;
+use security::TenantName;
 use service::{MemoryCharge, ServiceContext};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
@@ -19,11 +20,11 @@ const OVERSIZE_FACTOR: usize = 4;
 /// The tenant that is charged for the input of a remote system. It is set when the connector starts or
 /// is tested.
 #[derive(Debug, Default)]
-pub struct InputAccount(OnceLock<(ServiceContext, String)>);
+pub struct InputAccount(OnceLock<(ServiceContext, TenantName)>);
 
 impl InputAccount {
-    pub(crate) fn assign(&self, context: &ServiceContext, tenant: &str) {
-        self.0.get_or_init(|| (context.clone(), tenant.to_owned()));
+    pub(crate) fn assign(&self, context: &ServiceContext, tenant: &TenantName) {
+        self.0.get_or_init(|| (context.clone(), tenant.clone()));
     }
 
     /// Returns a charge of 0 bytes.

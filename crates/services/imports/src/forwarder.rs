@@ -18,7 +18,7 @@ use model::filter::{Filter, FilterToken};
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
 use nats::imports::Converter;
-use security::Identity;
+use security::{Identity, TenantName};
 use service::{LocalClient, LocalEvent, MemoryCharge, PendingReply, ServiceContext};
 
 use crate::backlog::Backlog;
@@ -108,7 +108,7 @@ impl Forwarder {
         let requests = PendingRequests::new(entry.clone(), route.response_threshold, charge()?)?;
         let in_flight_memory = charge()?;
 
-        let connect = |tenant: &str, grants: &[String]| {
+        let connect = |tenant: &TenantName, grants: &[String]| {
             // An inbox is readable only by its user, so no two imports have the same user.
             let user = format!("import {:?} of {:?}", import.name, import.tenant);
             let grants = grants.iter().filter_map(|grant| grant.parse().ok()).collect();

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use admin_api::{TenantExport, TenantImport};
 use broker_api::Node;
+use security::TenantName;
 use service::ServiceContext;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
@@ -30,7 +31,7 @@ pub enum Source {
 }
 
 /// The importing tenant and the name of an import.
-type ImportKey = (String, String);
+type ImportKey = (TenantName, String);
 
 /// The exports and imports of a server.
 #[derive(Debug, Default)]
@@ -79,7 +80,7 @@ impl Registry {
                 continue;
             }
             if let Err(reason) = &route {
-                let tenant = import.tenant.as_str();
+                let tenant = import.tenant.api_name();
                 let import = import.name.as_str();
                 tracing::warn!(tenant, import, "rejected an import: {reason}");
             }
@@ -105,10 +106,13 @@ impl Registry {
             let is_service = export.kind == Kind::Service;
             let threshold_ms = u64::try_from(export.threshold().as_millis()).unwrap_or(u64::MAX);
             TenantExport {
-                tenant: export.tenant.clone(),
+                tenant: export.tenant.api_name().to_owned(),
                 kind: export.kind.as_str().to_owned(),
                 subject: export.subject.clone(),
-                importers: export.importers.clone(),
+                importers: export
+                    .importers
+                    .as_ref()
+                    .map(|all| all.iter().map(|tenant| tenant.api_name().to_owned()).collect()),
                 account_token_position: export.account_token_position.map(|at| at as u64),
                 response_type: is_service.then(|| export.response_type.as_str().to_owned()),
                 response_threshold_ms: is_service.then_some(threshold_ms),

@@ -4,6 +4,7 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use model::filter::Filter;
+use security::TenantName;
 
 use crate::mapping::{self, Mapping};
 use crate::rules::{Export, Import, Kind, ResponseType, Rules};
@@ -70,18 +71,18 @@ pub fn check(rules: &Rules) -> Result<(), (usize, Rejection)> {
 pub(crate) fn resolve(rules: &Rules) -> Vec<Result<Route, Rejection>> {
     let mut resolver = Resolver::default();
     for export in rules.exports.iter().filter(|export| export.check().is_ok()) {
-        resolver.exports.entry((export.tenant.as_str(), export.kind)).or_default().push(export);
+        resolver.exports.entry((&export.tenant, export.kind)).or_default().push(export);
     }
     rules.imports.iter().map(|import| resolver.add(import)).collect()
 }
 
 #[derive(Default)]
 struct Resolver<'a> {
-    exports: HashMap<(&'a str, Kind), Vec<&'a Export>>,
+    exports: HashMap<(&'a TenantName, Kind), Vec<&'a Export>>,
     /// The permitted imports with their destination tenants, by their source tenant.
-    permitted: HashMap<(&'a str, Kind), Vec<(&'a str, Mapping)>>,
+    permitted: HashMap<(&'a TenantName, Kind), Vec<(&'a TenantName, Mapping)>>,
     /// The importer, the exporter and the source subject of each permitted import.
-    keys: HashSet<(&'a str, &'a str, Kind, Filter)>,
+    keys: HashSet<(&'a TenantName, &'a TenantName, Kind, Filter)>,
 }
 
 impl<'a> Resolver<'a> {
@@ -100,8 +101,7 @@ impl<'a> Resolver<'a> {
             return Err(Rejection::Cycle);
         }
 
-        let key =
-            (import.tenant.as_str(), import.from.as_str(), import.kind, mapping.source.clone());
+        let key = (&import.tenant, &import.from, import.kind, mapping.source.clone());
         let is_new = self.keys.insert(key);
         if !is_new {
             return Err(Rejection::Duplicate);
@@ -118,7 +118,7 @@ impl<'a> Resolver<'a> {
     /// Returns the export that admits an import. Only the most specific exports decide, so that a
     /// private export keeps its restriction inside a public one.
     fn export_for(&self, import: &'a Import) -> Result<&'a Export, Rejection> {
-        let all = self.exports.get(&(import.from.as_str(), import.kind)).into_iter().flatten();
+        let all = self.exports.get(&(&import.from, import.kind)).into_iter().flatten();
         let matching: Vec<&'a Export> =
             all.copied().filter(|export| contains(&export.subject, &import.subject)).collect();
         let is_most_specific = |export: &Export| {
@@ -179,15 +179,16 @@ fn contains(outer: &str, inner: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+
     use super::*;
 
     fn export(tenant: &str, subject: &str) -> Export {
-        Export { tenant: tenant.to_owned(), subject: subject.to_owned(), ..Export::default() }
+        Export { tenant: tenant.into(), subject: subject.to_owned(), ..Export::default() }
     }
 
     fn import(tenant: &str, from: &str, subject: &str, to: &str) -> Import {
-        let [tenant, from, subject, to] = [tenant, from, subject, to].map(str::to_owned);
-        Import { tenant, from, subject, to, ..Import::default() }
+        let [subject, to] = [subject, to].map(str::to_owned);
+        Import { tenant: tenant.into(), from: from.into(), subject, to, ..Import::default() }
     }
 
     fn rejection(exports: &[Export], imports: &[Import]) -> Option<(usize, Rejection)> {
@@ -209,7 +210,7 @@ mod tests {
     fn most_specific_export_decides_who_can_import() {
         let exports = [
             export("a", ">"),
-            Export { importers: Some(vec!["b".to_owned()]), ..export("a", "private.>") },
+            Export { importers: Some(vec!["b".into()]), ..export("a", "private.>") },
             Export { account_token_position: Some(2), ..export("a", "own.*.>") },
         ];
         let activated = |subject| Import { is_activated: true, ..import("c", "a", subject, "") };

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use security::TenantName;
+
 /// The time for which a request waits for its next response, as in nats-server.
 const RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
 
@@ -56,13 +58,13 @@ impl ResponseType {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Export {
     /// The exporting tenant.
-    pub tenant: String,
+    pub tenant: TenantName,
     /// The direction of the messages.
     pub kind: Kind,
     /// The subjects.
     pub subject: String,
     /// The tenants that can import a private export, or `None` for a public one.
-    pub importers: Option<Vec<String>>,
+    pub importers: Option<Vec<TenantName>>,
     /// The position, from 1, of the token that must be the importer's account name. It replaces
     /// `importers`.
     pub account_token_position: Option<usize>,
@@ -84,14 +86,14 @@ pub struct Import {
     /// The label in metrics and in the admin API. It gets a suffix if it repeats within a tenant.
     pub name: String,
     /// The importing tenant.
-    pub tenant: String,
+    pub tenant: TenantName,
     /// The importer's name for [`Export::account_token_position`] and for the header
     /// `Nats-Request-Info`. If it is empty, the name of the tenant applies.
     pub account: String,
     /// The direction of the messages.
     pub kind: Kind,
     /// The exporting tenant.
-    pub from: String,
+    pub from: TenantName,
     /// The subjects in the exporting tenant.
     pub subject: String,
     /// The subjects in the importing tenant, in which `*`, `$1` and `{{wildcard(1)}}` stand for the
@@ -105,12 +107,14 @@ pub struct Import {
 
 impl Import {
     pub(crate) fn account_name(&self) -> &str {
-        let names = [self.account.as_str(), self.tenant.as_str()];
-        names.into_iter().find(|name| !name.is_empty()).unwrap_or(DEFAULT_ACCOUNT)
+        if !self.account.is_empty() {
+            return &self.account;
+        }
+        self.tenant.named().unwrap_or(DEFAULT_ACCOUNT)
     }
 
     /// Returns the tenant in which messages are published, and the one to which they are copied.
-    pub(crate) fn source_and_destination(&self) -> (&str, &str) {
+    pub(crate) fn source_and_destination(&self) -> (&TenantName, &TenantName) {
         match self.kind {
             Kind::Stream => (&self.from, &self.tenant),
             Kind::Service => (&self.tenant, &self.from),

@@ -53,7 +53,7 @@ impl ImportEntry {
         if count > 0
             && let Some(suppressed) = THROTTLE.admit(service::now_ms())
         {
-            let tenant = self.import.tenant.as_str();
+            let tenant = self.import.tenant.api_name();
             let import = self.import.name.as_str();
             tracing::warn!(tenant, import, suppressed, "dropped a message of an import: {reason}");
         }
@@ -64,10 +64,10 @@ impl ImportEntry {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let dropped = |cause: DropCause| read(&self.dropped[cause as usize]);
         TenantImport {
-            tenant: import.tenant.clone(),
+            tenant: import.tenant.api_name().to_owned(),
             name: import.name.clone(),
             kind: import.kind.as_str().to_owned(),
-            from: import.from.clone(),
+            from: import.from.api_name().to_owned(),
             subject: import.subject.clone(),
             to: self.route.as_ref().map_or(&import.to, |route| &route.mapping.local).clone(),
             state: match (&self.route, self.is_active.load(Ordering::Relaxed)) {

@@ -32,7 +32,7 @@ use broker_api::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use model::record::Record;
-use security::{Action, ResourceKind};
+use security::{Action, ResourceKind, TenantName};
 use serde_json::{Value, json};
 use service::{Caller, LocalClient, Service, ServiceContext};
 use tokio::task::JoinHandle;
@@ -49,7 +49,7 @@ use crate::requests::{find_partition, inspect, lock, stream_id};
 const REFRESH_DELAY: Duration = Duration::from_millis(500);
 
 /// The name of a tenant and of one of its streams.
-type StreamKey = (Arc<str>, Bytes);
+type StreamKey = (TenantName, Bytes);
 
 /// The task of one source. Dropping it ends the task.
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl SourceService {
     }
 
     /// Starts the mirrors and sources of a tenant's existing streams.
-    async fn resume_tenant(self: &Arc<Self>, tenant: &Arc<str>) -> Result<(), CopyError> {
+    async fn resume_tenant(self: &Arc<Self>, tenant: &TenantName) -> Result<(), CopyError> {
         let Some(client) = self.context.connect_privileged(tenant, SOURCES_SERVICE) else {
             return Ok(());
         };

@@ -1,6 +1,7 @@
 //! The errors of all operations.
 
 use broker_api::RequestError;
+use security::TenantName;
 use service::{CallError, OutOfMemory};
 
 /// The result of an operation.
@@ -70,7 +71,7 @@ impl Error {
         Self::new(ErrorKind::Unavailable, "internal error: unexpected result")
     }
 
-    pub(crate) fn no_tenant(name: &str) -> Self {
+    pub(crate) fn no_tenant(name: &TenantName) -> Self {
         Self::new(ErrorKind::Unavailable, format!("tenant {name:?} is not available"))
     }
 }

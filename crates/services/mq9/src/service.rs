@@ -11,7 +11,7 @@ use broker_api::ServiceCall;
 use futures_util::future::BoxFuture;
 use model::record::Record;
 use model::render;
-use security::{Action, Denial, ResourceKind};
+use security::{Action, Denial, ResourceKind, TenantName};
 use service::{Caller, MemoryCharge, Service, ServiceContext};
 use tokio::sync::watch;
 
@@ -46,7 +46,7 @@ pub struct Mq9 {
     limits: Limits,
     agents: AgentOptions,
     metrics: Arc<Metrics>,
-    tenants: Mutex<HashMap<String, TenantSlot>>,
+    tenants: Mutex<HashMap<TenantName, TenantSlot>>,
     is_loaded: watch::Sender<bool>,
 }
 
@@ -89,12 +89,12 @@ impl Mq9 {
             if self.has_state(&name).await
                 && let Err(error) = self.tenant(&name).await
             {
-                tracing::error!(tenant = &*name, %error, "cannot load the mailboxes");
+                tracing::error!(tenant = name.api_name(), %error, "cannot load the mailboxes");
             }
         }
     }
 
-    async fn has_state(&self, tenant: &str) -> bool {
+    async fn has_state(&self, tenant: &TenantName) -> bool {
         let Some(client) = self.context.connect_privileged(tenant, "mq9") else { return false };
         InternalStream::new("state").exists(&client).await == Ok(true)
     }
@@ -104,7 +104,11 @@ impl Mq9 {
     /// # Errors
     ///
     /// Fails as [`Self::tenant`] does.
-    pub async fn find_owner(&self, tenant: &str, users: Vec<String>) -> Result<Option<String>> {
+    pub async fn find_owner(
+        &self,
+        tenant: &TenantName,
+        users: Vec<String>,
+    ) -> Result<Option<String>> {
         if !self.has_state(tenant).await {
             return Ok(None);
         }
@@ -129,7 +133,7 @@ impl Mq9 {
     /// # Errors
     ///
     /// Fails if the tenant does not exist or its streams cannot be read.
-    pub async fn tenant(&self, name: &str) -> Result<Tenant> {
+    pub async fn tenant(&self, name: &TenantName) -> Result<Tenant> {
         let slot = {
             let mut tenants = self.tenants.lock().unwrap_or_else(PoisonError::into_inner);
             match tenants.get(name) {
@@ -158,7 +162,7 @@ impl Mq9 {
     }
 
     /// Loads the components of a tenant.
-    async fn open(&self, name: &str) -> Result<Tenant> {
+    async fn open(&self, name: &TenantName) -> Result<Tenant> {
         let mailboxes =
             Mailboxes::open(&self.context, name, self.limits, self.metrics.clone()).await?;
         let agents =

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use model::subject::Subject;
+use security::TenantName;
 use service::task::{Input, SubjectTemplate};
 
 /// The settings of a pipeline. Expressions are CEL, and durations are in milliseconds.
@@ -12,8 +13,8 @@ pub struct Definition {
     pub source: String,
     /// The name.
     pub name: String,
-    /// The tenant; empty for the default tenant.
-    pub tenant: String,
+    /// The tenant.
+    pub tenant: TenantName,
     /// The input.
     pub input: Input,
     /// The output subject.

@@ -75,7 +75,7 @@ impl Pipeline {
         let status = StreamTaskStatus {
             name: definition.name.clone(),
             kind: "pipeline".to_owned(),
-            tenant: definition.tenant.clone(),
+            tenant: definition.tenant.api_name().to_owned(),
             from: definition.input.filter.to_string(),
             to: if definition.raises_alarm() { String::new() } else { definition.to.to_string() },
             silent: definition.silence.is_some().then_some(0),

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
+use security::TenantName;
 use serde_json::{Value as Json, json};
 use service::task::{Input, InputRecord, Stage, Start, SubjectTemplate};
 
@@ -28,7 +29,7 @@ fn definition(from: &'static str, to: &str) -> Definition {
     Definition {
         source: String::new(),
         name: "test".to_owned(),
-        tenant: String::new(),
+        tenant: TenantName::DEFAULT,
         input: Input {
             filter: Filter::mqtt(&from.into()).unwrap().into(),
             stream: None,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use driver::{LocalClient, LocalClients};
 use futures_util::future::BoxFuture;
 use model::system_subjects::AdminSubject;
-use security::{Denial, Identity, ResourceKind};
+use security::{Denial, Identity, ResourceKind, TenantName};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
@@ -127,7 +127,7 @@ impl ServiceContext {
 
     /// Returns a context whose tasks take turns with those of other tenants.
     #[must_use]
-    pub fn for_tenant(&self, tenant: &str) -> Self {
+    pub fn for_tenant(&self, tenant: &TenantName) -> Self {
         Self { turn: Some(self.turns.of(tenant)), ..self.clone() }
     }
 
@@ -158,20 +158,20 @@ impl ServiceContext {
         self.runtime.block_on(async { tokio::time::timeout(limit, future).await.ok() })
     }
 
-    /// Returns the names of all tenants. The first is the empty name of the default tenant.
-    pub fn tenants(&self) -> Vec<Arc<str>> {
-        let all = std::iter::once("".into()).chain(self.tenants.names("", usize::MAX));
+    /// Returns the names of all tenants. The first is the default tenant.
+    pub fn tenants(&self) -> Vec<TenantName> {
+        let all = std::iter::once(TenantName::DEFAULT).chain(self.tenants.names("", usize::MAX));
         all.filter(|tenant| self.is_home(tenant)).collect()
     }
 
     /// Returns `true` if this kernel runs the services of a tenant. The home of the default tenant
     /// waits for the tenants that do not exist yet.
-    pub fn is_home(&self, tenant: &str) -> bool {
+    pub fn is_home(&self, tenant: &TenantName) -> bool {
         self.tenants.broker(tenant).as_ref().unwrap_or(self.tenants.first()).is_home()
     }
 
     /// Returns the broker of a tenant, or `None` if the tenant does not exist.
-    pub fn broker(&self, tenant: &str) -> Option<Arc<TenantBroker>> {
+    pub fn broker(&self, tenant: &TenantName) -> Option<Arc<TenantBroker>> {
         self.tenants.broker(tenant)
     }
 
@@ -182,30 +182,34 @@ impl ServiceContext {
 
     /// Connects a client with an identity. Returns `None` if the tenant does not exist, or if the
     /// broker rejects the identity.
-    pub fn connect(&self, tenant: &str, identity: Identity) -> Option<LocalClient> {
+    pub fn connect(&self, tenant: &TenantName, identity: Identity) -> Option<LocalClient> {
         if !self.is_home(tenant) {
             return None;
         }
-        self.clients.connect(PeerInfo::default(), Identity { tenant: tenant.into(), ..identity })
+        self.clients.connect(PeerInfo::default(), Identity { tenant: tenant.clone(), ..identity })
     }
 
     /// Like [`Self::connect`], but the kernel of shard 0 also reaches a tenant with another home. The
     /// requests of such a client take a round trip to the home.
-    pub fn connect_from_meta_shard(&self, tenant: &str, identity: Identity) -> Option<LocalClient> {
+    pub fn connect_from_meta_shard(
+        &self,
+        tenant: &TenantName,
+        identity: Identity,
+    ) -> Option<LocalClient> {
         debug_assert_eq!(self.tenants.shard(), broker_api::ShardId::META);
-        self.clients.connect(PeerInfo::default(), Identity { tenant: tenant.into(), ..identity })
+        self.clients.connect(PeerInfo::default(), Identity { tenant: tenant.clone(), ..identity })
     }
 
     /// Connects a client that can use every resource of a tenant. Its user name is `name` with the
     /// prefix `$`. The service must authorize its own callers. Returns `None` if the tenant does not
     /// exist.
-    pub fn connect_privileged(&self, tenant: &str, name: &str) -> Option<LocalClient> {
+    pub fn connect_privileged(&self, tenant: &TenantName, name: &str) -> Option<LocalClient> {
         self.connect(tenant, privileged_identity(name))
     }
 
     /// Like [`Self::connect_privileged`], for pipelines and connectors, which can also read the audit
     /// events and the alarms.
-    pub fn connect_for_rules(&self, tenant: &str, name: &str) -> Option<LocalClient> {
+    pub fn connect_for_rules(&self, tenant: &TenantName, name: &str) -> Option<LocalClient> {
         let identity = privileged_identity(name);
         let areas = AdminSubject::ALL.into_iter().map(|admin| admin.area);
         let admin = areas.filter_map(|area| format!("allow describe admin {area}").parse().ok());
@@ -214,7 +218,7 @@ impl ServiceContext {
     }
 
     /// Returns the caller for an identity, or `None` if the tenant does not exist.
-    pub fn caller(&self, tenant: &str, identity: Identity) -> Option<Caller> {
+    pub fn caller(&self, tenant: &TenantName, identity: Identity) -> Option<Caller> {
         Some(self.tenants.broker(tenant)?.caller_for(identity.into(), Bytes::new()).into())
     }
 
@@ -226,13 +230,13 @@ impl ServiceContext {
 
     /// Returns the caller that [`broker::CallerInfo::encode`] has stored, with its current
     /// permissions. Returns `None` if the tenant does not exist or the bytes are malformed.
-    pub fn restore_caller(&self, tenant: &str, stored: Bytes) -> Option<Caller> {
+    pub fn restore_caller(&self, tenant: &TenantName, stored: Bytes) -> Option<Caller> {
         Some(self.tenants.broker(tenant)?.restore_caller(stored)?.into())
     }
 
     /// Returns a stored caller whose denies apply to work that was accepted earlier, or `None` if the
     /// tenant does not exist. See [`broker::TenantBroker::restore_denies`].
-    pub fn restore_denies(&self, tenant: &str, stored: Bytes) -> Option<Caller> {
+    pub fn restore_denies(&self, tenant: &TenantName, stored: Bytes) -> Option<Caller> {
         Some(self.tenants.broker(tenant)?.restore_denies(stored).into())
     }
 
@@ -252,16 +256,16 @@ impl ServiceContext {
 
     /// See [`broker::TenantBroker::take_sync_gap`].
     pub fn take_sync_gap(&self) -> bool {
-        self.tenants.broker("").is_some_and(|broker| broker.take_sync_gap())
+        self.tenants.broker(&TenantName::DEFAULT).is_some_and(|broker| broker.take_sync_gap())
     }
 
     /// See [`broker::TenantBroker::take_sync_rejections`]. A site belongs to the default tenant.
     pub fn take_sync_rejections(&self) -> u64 {
-        self.tenants.broker("").map_or(0, |broker| broker.take_sync_rejections())
+        self.tenants.broker(&TenantName::DEFAULT).map_or(0, |broker| broker.take_sync_rejections())
     }
 
     /// Returns an empty charge on a tenant's memory account, or `None` if the tenant does not exist.
-    pub fn memory(&self, tenant: &str) -> Option<MemoryCharge> {
+    pub fn memory(&self, tenant: &TenantName) -> Option<MemoryCharge> {
         Some(MemoryCharge::new(self.tenants.broker(tenant)?.memory_account().clone()))
     }
 }

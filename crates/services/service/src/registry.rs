@@ -7,6 +7,7 @@ use broker::{CallerInfo, ServiceCompletion, ServiceHost};
 use broker_api::{ConnId, Limit, RequestError, ServiceCall};
 use futures_util::future::BoxFuture;
 use model::record::Record;
+use security::TenantName;
 use tokio::sync::watch;
 
 use crate::{Caller, MemoryCharge, ServiceContext};
@@ -138,7 +139,7 @@ impl ServiceRegistry {
 
     fn find(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         call: &ServiceCall,
     ) -> Result<(ServiceContext, Arc<dyn Service>), RequestError> {
         let started = self.started.read().unwrap_or_else(PoisonError::into_inner);

@@ -11,6 +11,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use security::TenantName;
 
 const TIME_SLICE: Duration = Duration::from_micros(500);
 
@@ -54,10 +55,10 @@ impl RunQueue {
 
 /// The turns of the tenants, by name.
 #[derive(Debug, Default)]
-pub(crate) struct RunQueues(Mutex<HashMap<String, Arc<RunQueue>>>);
+pub(crate) struct RunQueues(Mutex<HashMap<TenantName, Arc<RunQueue>>>);
 
 impl RunQueues {
-    pub(crate) fn of(&self, tenant: &str) -> Arc<RunQueue> {
+    pub(crate) fn of(&self, tenant: &TenantName) -> Arc<RunQueue> {
         let mut turns = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(turn) = turns.get(tenant) {
             return turn.clone();
@@ -65,7 +66,7 @@ impl RunQueues {
         if turns.len() == turns.capacity() {
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         }
-        turns.entry(tenant.to_owned()).or_default().clone()
+        turns.entry(tenant.clone()).or_default().clone()
     }
 }
 
@@ -87,7 +88,8 @@ mod tests {
                 }
                 tokio::task::yield_now().await;
             });
-            tokio::spawn(turns.of(if number < 50 { "busy" } else { "quiet" }).run(task))
+            let tenant = if number < 50 { "busy" } else { "quiet" };
+            tokio::spawn(turns.of(&tenant.into()).run(task))
         };
         for task in (0..=50).map(spawn).collect::<Vec<_>>() {
             task.await.expect("no panic");

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use security::{Identity, LoginMethods};
+use security::{Identity, LoginMethods, TenantName};
 
 /// Secret bytes, which `Debug` does not print.
 #[derive(Clone, Default, PartialEq, Eq, wire::Wire)]
@@ -95,8 +95,8 @@ pub struct ConnectionType {
 pub struct VerifiedLogin {
     /// The identity.
     pub identity: Identity,
-    /// The tenant of the user at the time of the login, or empty for the default tenant.
-    pub tenant: String,
+    /// The tenant of the user at the time of the login.
+    pub tenant: TenantName,
     /// A hash of the user's stored passwords, which tells it from a later user of the same name. It
     /// is 0 for a login without a stored password.
     pub password_hash: u64,

@@ -6,6 +6,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use security::TenantName;
+
 /// The length in bytes at which a name is cut.
 const NAME_BYTES_MAX: usize = 256;
 const SEPARATOR: char = '\0';
@@ -19,15 +21,14 @@ pub struct ClientLabel {
 }
 
 impl ClientLabel {
-    /// Describes a client in a tenant. The default tenant and an anonymous user have empty names.
-    pub fn new(client: &[u8], user: &[u8], tenant: &str) -> Self {
+    /// Describes a client in a tenant. An anonymous user has an empty name.
+    pub fn new(client: &[u8], user: &[u8], tenant: &TenantName) -> Self {
         Self::default().updated(client, user, tenant)
     }
 
     /// Like [`Self::new`], but shares the allocation of this label if no name changes.
-    pub fn updated(&self, client: &[u8], user: &[u8], tenant: &str) -> Self {
-        let tenant = if tenant.is_empty() { security::DEFAULT_TENANT } else { tenant };
-        self.with_names([client, user, tenant.as_bytes()])
+    pub fn updated(&self, client: &[u8], user: &[u8], tenant: &TenantName) -> Self {
+        self.with_names([client, user, tenant.grant_name().as_bytes()])
     }
 
     /// Returns this label with another client id.
@@ -143,19 +144,20 @@ mod tests {
         let before_login = ClientLabel::default().with_client(b"pump");
         assert_eq!(names(&before_login), [Some("pump"), None, None]);
 
-        let after_login = ClientLabel::new(b"", b"ada", "").with_client_of(&before_login);
+        let after_login =
+            ClientLabel::new(b"", b"ada", &TenantName::DEFAULT).with_client_of(&before_login);
         assert_eq!(names(&after_login), [Some("pump"), Some("ada"), Some("/")]);
     }
 
     #[test]
     fn client_id_cannot_forge_the_user() {
-        let label = ClientLabel::new(b"a\0admin\0b", b"", "acme");
+        let label = ClientLabel::new(b"a\0admin\0b", b"", &"acme".into());
         assert_eq!(names(&label), [Some("aadminb"), None, Some("acme")]);
     }
 
     #[test]
     fn long_client_id_is_cut() {
-        let label = ClientLabel::new(&[b'x'; 4096], b"ada", "acme");
+        let label = ClientLabel::new(&[b'x'; 4096], b"ada", &"acme".into());
         assert_eq!(label.client().map(str::len), Some(NAME_BYTES_MAX));
         assert_eq!(label.user(), Some("ada"));
     }

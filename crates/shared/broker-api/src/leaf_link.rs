@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Exchange;
+use security::TenantName;
 
 /// An operation of a link.
 #[derive(Debug, wire::Wire)]
@@ -57,8 +58,8 @@ pub struct LeafLinkSubscribe {
 /// The reply to [`LeafLinkRequest::Open`].
 #[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct LeafLinkOpened {
-    /// The tenant's name, which is empty for the default tenant.
-    pub tenant: String,
+    /// The tenant's name.
+    pub tenant: TenantName,
     /// The authenticated user, or empty for an anonymous link.
     pub user: String,
     /// The value for [`model::record::Forwarded::origin`].

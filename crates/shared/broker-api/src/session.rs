@@ -10,6 +10,7 @@ use arc_swap::ArcSwap;
 use bytes::{Bytes, BytesMut};
 use model::limits::Limits;
 use model::record::Address;
+use security::TenantName;
 
 use crate::{
     Coordinator, Declare, Delivery, DeliveryTag, Message, Outbox, Published, Reply, Scope, Seed,
@@ -304,7 +305,7 @@ pub struct Node {
     pub listeners: std::collections::BTreeMap<u16, crate::ListenerRules>,
     /// The tenants that replace the default tenant for some protocols, by the protocol's index in
     /// the server's registry.
-    pub protocol_tenants: std::collections::BTreeMap<u8, String>,
+    pub protocol_tenants: std::collections::BTreeMap<u8, TenantName>,
     /// `true` if clients can log in with NATS user JWTs.
     pub accepts_user_jwts: bool,
     /// If set, clients are redirected to this `host:port` instead of being served (MQTT Server
@@ -349,9 +350,9 @@ impl Node {
     }
 
     /// Returns the tenant that replaces the default tenant for a protocol, if it has one.
-    pub fn tenant_of_protocol(&self, protocol: &str) -> Option<&str> {
-        let name = security::protocol_tenant(protocol);
-        self.protocol_tenants.values().find(|tenant| **tenant == name).map(String::as_str)
+    pub fn tenant_of_protocol(&self, protocol: &str) -> Option<&TenantName> {
+        let name = TenantName::of_protocol(protocol);
+        self.protocol_tenants.values().find(|tenant| **tenant == name)
     }
 
     /// Returns the name of the cluster, which is its id unless the operator has chosen one.

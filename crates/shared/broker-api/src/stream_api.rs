@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::record::Address;
+use security::TenantName;
 
 use crate::GetRecords;
 
@@ -30,8 +31,8 @@ pub enum ApiCall {
 /// The server's limits on the streams of each tenant. They apply in addition to quotas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamLimits {
-    /// The tenants that cannot use the stream API. The default tenant has the empty name.
-    pub disabled_tenants: Vec<String>,
+    /// The tenants that cannot use the stream API.
+    pub disabled_tenants: Vec<TenantName>,
     /// Maximum number of streams, without internal ones.
     pub streams: Option<u64>,
     /// Maximum number of shared consumers of one partition.
@@ -53,12 +54,12 @@ pub struct StreamLimits {
     /// The highest limit on the records of one pull that the stream API can give to a consumer.
     pub max_pull_records: Option<u32>,
     /// The limits that replace these in some tenants, by the name of the tenant.
-    pub tenants: Arc<BTreeMap<String, Self>>,
+    pub tenants: Arc<BTreeMap<TenantName, Self>>,
 }
 
 impl StreamLimits {
-    /// Returns the limits that apply in a tenant. The default tenant has the empty name.
-    pub fn of_tenant(&self, tenant: &str) -> &Self {
+    /// Returns the limits that apply in a tenant.
+    pub fn of_tenant(&self, tenant: &TenantName) -> &Self {
         self.tenants.get(tenant).unwrap_or(self)
     }
 }

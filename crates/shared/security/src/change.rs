@@ -383,7 +383,7 @@ mod tests {
             Change::RemoveUser("ada".to_owned()),
             Change::PutUser(User::new("ada")),
             Change::PutUser(User { enabled: false, ..ada.clone() }),
-            Change::PutUser(User { tenant: "acme".to_owned(), ..ada.clone() }),
+            Change::PutUser(User { tenant: "acme".into(), ..ada.clone() }),
             Change::Grant(Grantee::User("ada".to_owned()), grant("deny alter admin **")),
             Change::Revoke(Grantee::Role("chief".to_owned()), alter_users.clone()),
             Change::RemoveScram("ada".to_owned(), Mechanism::Sha256),

@@ -10,7 +10,7 @@ use crate::copies::CopySubjects;
 use crate::memory::{Charge, MemoryCounter};
 use crate::pattern::Glob;
 use crate::rule::Rule;
-use crate::{Actions, Effect, Permissions, ResourceKind, Symbol};
+use crate::{Actions, Effect, Permissions, ResourceKind, Symbol, TenantName};
 
 /// The user or role from which rules were compiled. A policy replaces it whenever it changes.
 pub(crate) type Origin = Weak<dyn Any + Send + Sync>;
@@ -18,7 +18,7 @@ pub(crate) type Origin = Weak<dyn Any + Send + Sync>;
 /// The state that [`crate::AccessPolicy::compile_with`] keeps for one tenant.
 #[derive(Debug)]
 pub struct PermissionsCompiler {
-    tenant: String,
+    tenant: TenantName,
     to_subject: fn(&[u8]) -> Vec<u8>,
     /// The filters of the streams that capture other subjects than that of their name.
     captures: BTreeMap<Vec<u8>, Arc<[Glob]>>,
@@ -44,11 +44,11 @@ struct SharedEntry {
 }
 
 impl PermissionsCompiler {
-    /// Creates the compiler of a tenant, whose name is empty for the default one. A stream name stands
+    /// Creates the compiler of a tenant. A stream name stands
     /// for the subject with the same tokens, and `to_subject` converts the text of one token.
-    pub fn new(tenant: &str, to_subject: fn(&[u8]) -> Vec<u8>) -> Self {
+    pub fn new(tenant: &TenantName, to_subject: fn(&[u8]) -> Vec<u8>) -> Self {
         Self {
-            tenant: tenant.to_owned(),
+            tenant: tenant.clone(),
             to_subject,
             captures: BTreeMap::new(),
             copies: CopySubjects::default(),
@@ -58,7 +58,7 @@ impl PermissionsCompiler {
         }
     }
 
-    pub(crate) fn tenant(&self) -> &str {
+    pub(crate) fn tenant(&self) -> &TenantName {
         &self.tenant
     }
 
@@ -210,7 +210,7 @@ mod tests {
     }
 
     fn compiler() -> PermissionsCompiler {
-        PermissionsCompiler::new("", <[u8]>::to_vec)
+        PermissionsCompiler::new(&TenantName::DEFAULT, <[u8]>::to_vec)
     }
 
     fn log_in(policy: &AccessPolicy, compiler: &PermissionsCompiler, user: usize) -> Permissions {
@@ -282,7 +282,7 @@ mod tests {
         let long = format!("{}/x", "a".repeat(250));
 
         for (tenant, is_long_allowed) in [("", true), ("acme", false)] {
-            let mut compiler = PermissionsCompiler::new(tenant, <[u8]>::to_vec);
+            let mut compiler = PermissionsCompiler::new(&tenant.into(), <[u8]>::to_vec);
             compiler.set_captures(b"payroll", &filters);
             let permissions = log_in(&policy, &compiler, 0);
 

@@ -296,7 +296,7 @@ fn deny_among(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{AccessPolicy, Identity, Permissions, PermissionsCompiler};
+    use crate::{AccessPolicy, Identity, Permissions, PermissionsCompiler, TenantName};
 
     fn symbols(subject: &str) -> Vec<Symbol> {
         subject.bytes().map(Symbol::Byte).collect()
@@ -307,7 +307,7 @@ mod tests {
     }
 
     fn compile(copies: &[(&str, Origin)], denies: &[String]) -> Permissions {
-        let mut compiler = PermissionsCompiler::new("", <[u8]>::to_vec);
+        let mut compiler = PermissionsCompiler::new(&TenantName::DEFAULT, <[u8]>::to_vec);
         for (copy, origin) in copies {
             assert!(compiler.add_origin(&symbols(copy), origin));
         }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::fmt;
 
 use crate::user::CREDENTIALS_MAX;
-use crate::{Credential, Grant, User};
+use crate::{Credential, Grant, TenantName, User};
 
 /// A partial update of a user.
 #[derive(Clone, Debug, wire::Wire)]
@@ -14,8 +14,8 @@ pub enum Edit {
     Permissions {
         /// `true` if the user can authenticate.
         enabled: bool,
-        /// The tenant, or empty for the default tenant.
-        tenant: String,
+        /// The tenant.
+        tenant: TenantName,
         /// The names of the roles.
         roles: Vec<String>,
         /// The user's own grants.
@@ -154,7 +154,7 @@ mod tests {
     fn edits_change_only_their_own_part() {
         let permissions = |enabled| Edit::Permissions {
             enabled,
-            tenant: String::new(),
+            tenant: TenantName::DEFAULT,
             roles: Vec::new(),
             grants: Vec::new(),
             nkeys: None,

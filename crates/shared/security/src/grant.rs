@@ -9,10 +9,8 @@ use thiserror::Error;
 
 use crate::memory::heap_bytes;
 use crate::pattern::Variables;
-use crate::{IpNet, KeyCondition, NameRegex, Pattern, PatternError, is_protocol_tenant};
+use crate::{IpNet, KeyCondition, NameRegex, Pattern, PatternError, TenantName};
 
-/// The name by which grants and clients refer to the default tenant.
-pub const DEFAULT_TENANT: &str = "/";
 /// Maximum length of the label of a grant in bytes.
 const LABEL_BYTES_MAX: usize = 32;
 
@@ -322,18 +320,18 @@ fn parse_actions(text: &str, kind: ResourceKind) -> Result<Actions, GrantError> 
 }
 
 impl Grant {
-    /// Returns `true` if the grant applies in a tenant. The default tenant is [`DEFAULT_TENANT`].
-    pub(crate) fn applies_in(&self, tenant: &str) -> bool {
+    /// Returns `true` if the grant applies in a tenant.
+    pub(crate) fn applies_in(&self, tenant: &TenantName) -> bool {
         let Some(named) = &self.tenant else { return true };
-        if !is_protocol_tenant(tenant) {
-            return named == tenant;
+        if !tenant.is_of_protocol() {
+            return named == tenant.grant_name();
         }
 
         // A client in a protocol's tenant administers the whole server, which a grant for that
         // one tenant must not allow.
         let allows_administration =
             self.effect == Effect::Allow && self.kind == ResourceKind::Admin;
-        named == DEFAULT_TENANT || (named == tenant && !allows_administration)
+        named == crate::DEFAULT_TENANT || (named == tenant.grant_name() && !allows_administration)
     }
 
     /// Estimates the memory of the grant in bytes, including its compiled regular expression.

@@ -5,7 +5,7 @@
 //! name_regex     regular expressions over names and routing keys
 //! key_condition  the expression of `unless-key`, with its variables
 //! grant          allow|deny ACTIONS KIND PATTERN
-//! protocol_tenant  the names of the tenants that protocols can have
+//! tenant_name    the name of a tenant, and the tenants that protocols can have
 //! user           users and roles, with their grants and credentials
 //! account_user   the limits and further permissions of a NATS user JWT
 //! change, edit   administrative changes to users, roles and quotas
@@ -48,11 +48,11 @@ mod password_hash;
 mod pattern;
 mod permissions;
 mod policy;
-mod protocol_tenant;
 mod quota;
 mod rule;
 mod scram;
 mod tenant_admin;
+mod tenant_name;
 mod user;
 
 pub use account_user::{AccountUser, QueuePermission, ResponsePermission};
@@ -67,7 +67,7 @@ pub use credential::{
 pub use denial::Denial;
 pub use edit::Edit;
 pub use generated::{generated_secret, is_generated_secret};
-pub use grant::{Action, Actions, DEFAULT_TENANT, Effect, Grant, GrantError, ResourceKind};
+pub use grant::{Action, Actions, Effect, Grant, GrantError, ResourceKind};
 pub use key_condition::KeyCondition;
 pub use login_methods::{LoginMethod, LoginMethods};
 pub use name_regex::{NameRegex, RegexError};
@@ -75,8 +75,8 @@ pub use password_hash::PasswordHash;
 pub use pattern::{Pattern, PatternError, Symbol};
 pub use permissions::{Decision, Explanation, FilterCoverage, Permissions, is_service_stream};
 pub use policy::{ADMIN, ANONYMOUS, AccessPolicy, AccessPolicyError, EVERYONE, Identity};
-pub use protocol_tenant::{is_protocol_tenant, protocol_tenant};
 pub use quota::{Quota, RateLimit};
 pub use scram::{ScramError, ScramServer};
 pub use tenant_admin::{TenantAdministrator, is_tenant_area};
+pub use tenant_name::{DEFAULT_TENANT, TenantName};
 pub use user::{Role, User, UserError, check_name, is_service_name};

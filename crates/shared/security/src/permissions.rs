@@ -15,7 +15,7 @@ use crate::pattern::{Glob, STATE_STEPS, routing_key};
 use crate::rule::{self, CHECK_STEPS_MAX, Rule, is_too_long};
 use crate::{
     AccountUser, Action, Actions, DEFAULT_TENANT, Effect, Grant, NameRegex, Pattern,
-    PermissionsCompiler, ResourceKind, Symbol,
+    PermissionsCompiler, ResourceKind, Symbol, TenantName,
 };
 
 /// The memory up to which a client has its own copy of stored grants, which is the fastest to check.
@@ -181,8 +181,8 @@ pub(crate) struct PermissionsBuilder<'a> {
     pub(crate) include_allow_rules: bool,
     /// The client's address, if it is known.
     pub(crate) address: Option<IpAddr>,
-    /// The tenant in which the permissions apply, as grants name it.
-    pub(crate) tenant: &'a str,
+    /// The tenant in which the permissions apply.
+    pub(crate) tenant: &'a TenantName,
     /// Without it, all rules are copied, and denies for streams do not extend to subjects.
     pub(crate) compiler: Option<&'a PermissionsCompiler>,
     /// The estimated memory of the stored grants that were copied.
@@ -197,7 +197,7 @@ impl<'a> PermissionsBuilder<'a> {
             permissions: Permissions::default(),
             include_allow_rules: true,
             address: None,
-            tenant: DEFAULT_TENANT,
+            tenant: &TenantName::DEFAULT,
             compiler: None,
             copied_bytes: 0,
         }
@@ -348,7 +348,7 @@ impl<'a> PermissionsBuilder<'a> {
         let user = String::from_utf8_lossy(self.user);
         let client = String::from_utf8_lossy(self.client);
         let vhost =
-            if crate::is_protocol_tenant(self.tenant) { DEFAULT_TENANT } else { self.tenant };
+            if self.tenant.is_of_protocol() { DEFAULT_TENANT } else { self.tenant.grant_name() };
         // This is `None` if these values make the expression too large. No key is then spared.
         let spared = condition.compile([&user, vhost, &client]);
         if spared.as_ref().is_some_and(NameRegex::is_everything) {
@@ -422,8 +422,7 @@ impl<'a> PermissionsBuilder<'a> {
 
             // Only the server's administrators give the grants of the default tenant, so their cost
             // is not counted.
-            let is_default_tenant = compiler.tenant().is_empty();
-            if !is_default_tenant {
+            if !compiler.tenant().is_default() {
                 permissions.cost = permissions.estimate_cost(memory);
                 // A rule's `captured` has the subject filters of the streams that it denies.
                 // Streams change later, so each check must count the cost of those filters.

@@ -13,7 +13,8 @@ use crate::cost::Holder;
 use crate::credential::token_digest;
 use crate::permissions::{Permissions, PermissionsBuilder};
 use crate::{
-    AccountUser, Credential, Grant, Grantee, PermissionsCompiler, Quota, ResourceKind, Role, User,
+    AccountUser, Credential, Grant, Grantee, PermissionsCompiler, Quota, ResourceKind, Role,
+    TenantName, User,
 };
 
 /// The built-in role with all permissions. It cannot be changed.
@@ -38,7 +39,7 @@ pub struct Identity {
     pub user: Arc<str>,
     /// The tenant given by the credentials or the listener. A built-in user's own tenant takes
     /// precedence.
-    pub tenant: Arc<str>,
+    pub tenant: TenantName,
     /// Roles supplied by the authenticator, in addition to those of a built-in user.
     pub roles: Arc<[String]>,
     /// Grants that the credentials themselves carry.
@@ -71,7 +72,7 @@ impl Identity {
     pub fn builtin(user: &str) -> Self {
         Self {
             user: user.into(),
-            tenant: "".into(),
+            tenant: TenantName::DEFAULT,
             roles: Arc::default(),
             grants: Arc::default(),
             builtin: true,
@@ -130,18 +131,16 @@ pub struct AccessPolicy {
     /// The digests of all tokens and nkeys, with the names of their users.
     digest_index: RedBlackTreeSetSync<(Vec<u8>, String)>,
     /// The tenants and names of the users that have their own deny for consuming messages.
-    denied_users: RedBlackTreeSetSync<(String, String)>,
+    denied_users: RedBlackTreeSetSync<(TenantName, String)>,
     /// The tenants and names of the roles that have such a deny. See [`denied_tenants`].
-    denied_roles: RedBlackTreeSetSync<(String, String)>,
+    denied_roles: RedBlackTreeSetSync<(TenantName, String)>,
 }
 
-/// Returns the tenant of each deny of a role for consuming messages. It is empty for a deny that applies
-/// in the default tenant or in all.
-fn denied_tenants(role: &Role) -> impl Iterator<Item = &str> {
+/// Returns the tenant of each deny of a role for consuming messages. A deny that applies in all tenants
+/// counts for the default tenant.
+fn denied_tenants(role: &Role) -> impl Iterator<Item = TenantName> {
     let denies = role.grants.iter().filter(|grant| is_inherited_deny(grant));
-    denies.map(|deny| {
-        deny.tenant.as_deref().filter(|name| *name != crate::DEFAULT_TENANT).unwrap_or("")
-    })
+    denies.map(|deny| deny.tenant.as_deref().map(TenantName::from_grant_name).unwrap_or_default())
 }
 
 impl AccessPolicy {
@@ -177,8 +176,8 @@ impl AccessPolicy {
     }
 
     /// Returns any one user of the tenant.
-    pub fn user_of_tenant(&self, tenant: &str) -> Option<&Arc<User>> {
-        self.users.values().find(|user| user.tenant == tenant)
+    pub fn user_of_tenant(&self, tenant: &TenantName) -> Option<&Arc<User>> {
+        self.users.values().find(|user| user.tenant == *tenant)
     }
 
     /// Returns all roles in name order, including the built-in roles.
@@ -296,7 +295,7 @@ impl AccessPolicy {
         };
         let mut roles = kept.roles.iter().filter_map(|role| self.roles.get(role));
         // The external login of this name must not fall back to the default tenant.
-        let sets_tenant = !user.tenant.is_empty() && !user.has_local_credential();
+        let sets_tenant = !user.tenant.is_default() && !user.has_local_credential();
 
         if sets_tenant || !kept.grants.is_empty() || roles.any(can_deny) {
             self.set_deleted_user(name, Some(kept));
@@ -309,14 +308,14 @@ impl AccessPolicy {
         self.deleted_users.get(name)
     }
 
-    /// Returns the tenant of an external login, or `None` if it must be refused. `claimed` is the tenant
-    /// that its backend has named, or empty. The roles of a login must not reach another tenant.
-    pub fn tenant_of_external<'a>(&'a self, name: &str, claimed: &'a str) -> Option<&'a str> {
+    /// Returns the tenant of an external login, or `None` if it must be refused. `claimed` is the default
+    /// tenant unless its backend has named one. The roles of a login must not reach another tenant.
+    pub fn tenant_of_external(&self, name: &str, claimed: &TenantName) -> Option<TenantName> {
         if let Some(user) = self.user(name) {
-            return (claimed.is_empty() || claimed == user.tenant).then_some(user.tenant.as_str());
+            return (claimed.is_default() || *claimed == user.tenant).then(|| user.tenant.clone());
         }
-        let had_tenant = self.deleted_user(name).is_some_and(|user| !user.tenant.is_empty());
-        (!had_tenant || !claimed.is_empty()).then_some(claimed)
+        let had_tenant = self.deleted_user(name).is_some_and(|user| !user.tenant.is_default());
+        (!had_tenant || !claimed.is_default()).then(|| claimed.clone())
     }
 
     /// Sets the result of [`Self::deleted_user`].
@@ -334,7 +333,7 @@ impl AccessPolicy {
         let mut result = Identity { builtin: false, ..identity.clone() };
         if let Some(user) = self.user(&identity.user).or_else(|| self.deleted_user(&identity.user))
         {
-            result.tenant = user.tenant.as_str().into();
+            result.tenant = user.tenant.clone();
             result.roles = identity.roles.iter().chain(&user.roles).cloned().collect();
             result.grants = identity.grants.iter().chain(&user.grants).cloned().collect();
         }
@@ -361,20 +360,20 @@ impl AccessPolicy {
 
     /// Returns `true` if a stored user or role has a deny for consuming messages that can apply in a
     /// tenant. The denies of the default tenant count for every tenant, which its users may select.
-    pub fn has_consume_deny(&self, tenant: &str) -> bool {
-        let has_entry = |tenant: &str| {
+    pub fn has_consume_deny(&self, tenant: &TenantName) -> bool {
+        let has_entry = |tenant: &TenantName| {
             [&self.denied_users, &self.denied_roles].into_iter().any(|index| {
-                let mut from = index.range((tenant.to_owned(), String::new())..);
+                let mut from = index.range((tenant.clone(), String::new())..);
                 from.next().is_some_and(|(found, _)| found == tenant)
             })
         };
-        has_entry("") || has_entry(tenant)
+        has_entry(&TenantName::DEFAULT) || has_entry(tenant)
     }
 
     fn remove_from_denied_roles(&mut self, name: &str) {
         let Some(role) = self.roles.get(name) else { return };
         for tenant in denied_tenants(role) {
-            self.denied_roles.remove_mut(&(tenant.to_owned(), name.to_owned()));
+            self.denied_roles.remove_mut(&(tenant, name.to_owned()));
         }
     }
 
@@ -401,7 +400,7 @@ impl AccessPolicy {
 
         self.remove_from_denied_roles(&role.name);
         for tenant in denied_tenants(&role) {
-            self.denied_roles.insert_mut((tenant.to_owned(), role.name.clone()));
+            self.denied_roles.insert_mut((tenant, role.name.clone()));
         }
         Arc::make_mut(&mut self.roles).insert(role.name.clone(), Arc::new(role));
         Ok(())
@@ -501,8 +500,8 @@ impl AccessPolicy {
             && identity.roles.iter().chain(user_roles).all(is_same)
     }
 
-    /// Returns the tenant of an identity, or an empty string for the default tenant.
-    pub fn tenant<'a>(&'a self, identity: &'a Identity) -> &'a str {
+    /// Returns the tenant of an identity.
+    pub fn tenant<'a>(&'a self, identity: &'a Identity) -> &'a TenantName {
         match self.builtin_user(identity) {
             Some(user) => &user.tenant,
             None => &identity.tenant,
@@ -532,10 +531,10 @@ impl AccessPolicy {
             .any(|grant| grant.effect == crate::Effect::Allow && grant.tenant.is_some())
     }
 
-    /// Like [`Self::permissions_from`], in the given tenant. The default tenant has an empty name.
+    /// Like [`Self::permissions_from`], in the given tenant.
     pub fn permissions_in(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         identity: &Identity,
         client: &[u8],
         address: Option<IpAddr>,
@@ -559,7 +558,7 @@ impl AccessPolicy {
     /// a second set of permissions for these.
     fn compile_with_responses(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         compiler: Option<&PermissionsCompiler>,
         identity: &Identity,
         client: &[u8],
@@ -588,7 +587,7 @@ impl AccessPolicy {
     /// The scope of an identity, if it has one, lists the only roles whose allows it may use.
     fn compile(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         compiler: Option<&PermissionsCompiler>,
         identity: &Identity,
         grants: &[Grant],
@@ -596,9 +595,7 @@ impl AccessPolicy {
         address: Option<IpAddr>,
     ) -> Permissions {
         let mut rules = PermissionsBuilder::new(identity.user.as_bytes(), client);
-        if !tenant.is_empty() {
-            rules.tenant = tenant;
-        }
+        rules.tenant = tenant;
         rules.address = address;
         rules.compiler = compiler;
 

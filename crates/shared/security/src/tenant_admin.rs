@@ -16,7 +16,7 @@ use crate::pattern::STATE_STEPS;
 use crate::policy::is_shared;
 use crate::{
     ADMIN, AccessPolicy, Action, Actions, Change, ChangeError, Credential, EVERYONE, Edit, Effect,
-    Grant, Grantee, Identity, PasswordHash, ResourceKind, Role, User,
+    Grant, Grantee, Identity, PasswordHash, ResourceKind, Role, TenantName, User,
 };
 
 /// The estimated memory up to which the administrators of a tenant can add users, roles and grants.
@@ -50,13 +50,13 @@ pub fn is_tenant_area(action: Action, area: &str) -> bool {
     }
 }
 
-fn has_suffix(name: &str, tenant: &str) -> bool {
-    name.rsplit_once('@').is_some_and(|(_, suffix)| suffix == tenant)
+fn has_suffix(name: &str, tenant: &TenantName) -> bool {
+    name.rsplit_once('@').is_some_and(|(_, suffix)| suffix == tenant.grant_name())
 }
 
-fn is_role_of(role: &Role, tenant: &str) -> bool {
+fn is_role_of(role: &Role, tenant: &TenantName) -> bool {
     has_suffix(&role.name, tenant)
-        && role.grants.iter().all(|it| it.tenant.as_deref() == Some(tenant))
+        && role.grants.iter().all(|it| it.tenant.as_deref() == Some(tenant.grant_name()))
 }
 
 fn is_costly(credential: &Credential) -> bool {
@@ -85,15 +85,15 @@ fn quota_denial<T>() -> Result<T, ChangeError> {
 
 /// Returns the part of a policy that a tenant's administrators see: its users, its roles, the roles of
 /// its users, and their quotas.
-fn view(policy: &AccessPolicy, tenant: &str) -> AccessPolicy {
+fn view(policy: &AccessPolicy, tenant: &TenantName) -> AccessPolicy {
     let mut view = AccessPolicy::default();
     let mut assigned_roles = BTreeSet::new();
-    for user in policy.users_after("").filter(|user| user.tenant == tenant) {
+    for user in policy.users_after("").filter(|user| user.tenant == *tenant) {
         assigned_roles.extend(&user.roles);
         view.share_user(user);
     }
 
-    let mut grantees = vec![Grantee::Tenant(tenant.to_owned())];
+    let mut grantees = vec![Grantee::Tenant(tenant.grant_name().to_owned())];
     for (grantee, _) in policy.quotas() {
         if matches!(grantee, Grantee::User(name) if view.user(name).is_some()) {
             grantees.push(grantee.clone());
@@ -120,12 +120,12 @@ fn view(policy: &AccessPolicy, tenant: &str) -> AccessPolicy {
 impl AccessPolicy {
     /// Returns what the administrators of a tenant see. Those of the default tenant see everything.
     #[must_use]
-    pub fn visible_in(self, tenant: &str) -> Self {
-        if tenant.is_empty() { self } else { view(&self, tenant) }
+    pub fn visible_in(self, tenant: &TenantName) -> Self {
+        if tenant.is_default() { self } else { view(&self, tenant) }
     }
 
     /// Returns the names of the roles that belong to a tenant.
-    pub fn roles_of_tenant(&self, tenant: &str) -> Vec<String> {
+    pub fn roles_of_tenant(&self, tenant: &TenantName) -> Vec<String> {
         self.roles()
             .iter()
             .filter(|role| is_role_of(role, tenant))
@@ -134,7 +134,7 @@ impl AccessPolicy {
     }
 
     /// Estimates the memory of a tenant's users and roles.
-    fn tenant_size(&self, tenant: &str) -> TenantSize {
+    fn tenant_size(&self, tenant: &TenantName) -> TenantSize {
         let of_names = |names: &[String]| -> usize {
             names.iter().map(|name| size_of::<String>() + heap_bytes(name.len())).sum()
         };
@@ -149,7 +149,7 @@ impl AccessPolicy {
         }
 
         let users = self.users_after("").chain(self.deleted_users());
-        for user in users.filter(|user| user.tenant == tenant) {
+        for user in users.filter(|user| user.tenant == *tenant) {
             size.bytes += of_grantee(&user.name, &user.grants) + of_names(&user.roles);
             for credential in &user.credentials {
                 size.credential_bytes += CREDENTIAL_BYTES + user.name.len();
@@ -185,12 +185,12 @@ impl TenantSize {
 /// The costs of the users and roles of a policy in one tenant. Each role is measured once.
 struct Costs<'a> {
     policy: &'a AccessPolicy,
-    tenant: &'a str,
+    tenant: &'a TenantName,
     roles: RefCell<BTreeMap<String, GrantCost>>,
 }
 
 impl<'a> Costs<'a> {
-    fn new(policy: &'a AccessPolicy, tenant: &'a str) -> Self {
+    fn new(policy: &'a AccessPolicy, tenant: &'a TenantName) -> Self {
         Self { policy, tenant, roles: RefCell::default() }
     }
 
@@ -220,7 +220,7 @@ impl<'a> Costs<'a> {
 #[derive(Debug)]
 pub struct TenantAdministrator<'a> {
     identity: &'a Identity,
-    tenant: &'a str,
+    tenant: &'a TenantName,
     before: &'a AccessPolicy,
     allows: Vec<Grant>,
     /// The denies that not every client has.
@@ -236,7 +236,7 @@ impl<'a> TenantAdministrator<'a> {
     /// make. Returns `None` for a user of the default tenant, whose changes are not confined.
     pub fn of(policy: &'a AccessPolicy, identity: &'a Identity) -> Option<Self> {
         let tenant = policy.tenant(identity);
-        if tenant.is_empty() {
+        if tenant.is_default() {
             return None;
         }
 
@@ -386,7 +386,7 @@ impl<'a> TenantAdministrator<'a> {
             changed_roles.insert(name);
         }
 
-        for user in after.users_after("").filter(|user| user.tenant == self.tenant) {
+        for user in after.users_after("").filter(|user| user.tenant == *self.tenant) {
             let name = &user.name;
             let has_changed_role = user.roles.iter().any(|role| changed_roles.contains(role));
             if is_shared(Some(user), self.before.user(name)) && !has_changed_role {
@@ -421,7 +421,7 @@ impl<'a> TenantAdministrator<'a> {
         name: &str,
         change: Change,
     ) -> Result<Grantee, ChangeError> {
-        let old = policy.user(name).filter(|user| user.tenant == self.tenant).cloned();
+        let old = policy.user(name).filter(|user| user.tenant == *self.tenant).cloned();
         // The change runs on a policy with only this user, and its result is checked.
         let mut draft = AccessPolicy::default();
         if let Some(old) = &old {
@@ -456,8 +456,8 @@ impl<'a> TenantAdministrator<'a> {
         old: Option<&User>,
         new: &mut User,
     ) -> Result<(), ChangeError> {
-        if !new.tenant.is_empty() && new.tenant != self.tenant {
-            return deny(format!("user {name} must belong to tenant {}", self.tenant));
+        if !new.tenant.is_default() && new.tenant != *self.tenant {
+            return deny(format!("user {name} must belong to tenant {}", self.tenant.grant_name()));
         }
         self.tenant.clone_into(&mut new.tenant);
 
@@ -518,7 +518,7 @@ impl<'a> TenantAdministrator<'a> {
         if let Change::PutRole(role) = &mut change {
             for grant in &mut role.grants {
                 self.check_role_grant(grant)?;
-                grant.tenant = Some(self.tenant.to_owned());
+                grant.tenant = Some(self.tenant.grant_name().to_owned());
             }
         } else {
             self.check_role_removal(policy, name)?;
@@ -540,7 +540,7 @@ impl<'a> TenantAdministrator<'a> {
             return quota_denial();
         }
 
-        let mut foreign_users = policy.users_after("").filter(|user| user.tenant != self.tenant);
+        let mut foreign_users = policy.users_after("").filter(|user| user.tenant != *self.tenant);
         if foreign_users.any(|user| user.roles.iter().any(|role| role == name)) {
             return deny(format!("an administrator of the server has assigned role {name}"));
         }
@@ -551,7 +551,7 @@ impl<'a> TenantAdministrator<'a> {
         if !has_suffix(name, self.tenant) {
             return deny(format!(
                 "the name of a role or a new user must end with @{}",
-                self.tenant
+                self.tenant.grant_name()
             ));
         }
         if is_foreign {
@@ -587,7 +587,7 @@ impl<'a> TenantAdministrator<'a> {
     /// Returns `true` if a user of the tenant had the role before the changes.
     fn was_assigned(&self, role: &str) -> bool {
         let assigned = self.assigned_roles.get_or_init(|| {
-            let users = self.before.users_after("").filter(|user| user.tenant == self.tenant);
+            let users = self.before.users_after("").filter(|user| user.tenant == *self.tenant);
             users.flat_map(|user| &user.roles).map(String::as_str).collect()
         });
         assigned.contains(role)
@@ -639,7 +639,7 @@ impl<'a> TenantAdministrator<'a> {
                 return Ok(());
             }
         }
-        deny(format!("`{grant}` exceeds your own grants in tenant {}", self.tenant))
+        deny(format!("`{grant}` exceeds your own grants in tenant {}", self.tenant.grant_name()))
     }
 
     /// Returns `true` if the pattern of `own` matches every name that the one of `grant` matches.
@@ -675,7 +675,12 @@ fn remove_user(
 }
 
 /// Returns those of a user's own grants and of its roles' grants that apply in a tenant.
-fn grants_in(policy: &AccessPolicy, tenant: &str, roles: &[String], own: &[Grant]) -> Vec<Grant> {
+fn grants_in(
+    policy: &AccessPolicy,
+    tenant: &TenantName,
+    roles: &[String],
+    own: &[Grant],
+) -> Vec<Grant> {
     let roles: Vec<_> = roles.iter().filter_map(|name| policy.role(name)).collect();
     let all = roles.iter().flat_map(|role| &role.grants).chain(own);
     all.filter(|grant| grant.applies_in(tenant)).cloned().collect()
@@ -691,7 +696,7 @@ mod tests {
     }
 
     fn user(name: &str, texts: &[&str]) -> User {
-        User { tenant: "acme".to_owned(), grants: grants(texts), ..User::new(name) }
+        User { tenant: "acme".into(), grants: grants(texts), ..User::new(name) }
     }
 
     fn role(name: &str, texts: &[&str]) -> Change {
@@ -767,11 +772,14 @@ mod tests {
         for credentials in [Vec::new(), vec![Credential::Nkey { key: "U".to_owned() }]] {
             let mut policy = policy(&[]);
             policy.put_user(User { credentials, ..user("ada", &[]) }).expect("room");
-            assert_eq!(policy.tenant_of_external("ada", ""), Some("acme"));
-            assert_eq!(policy.tenant_of_external("ada", "rival"), None);
+            let tenant_of = |policy: &AccessPolicy, claimed: &str| {
+                policy.tenant_of_external("ada", &claimed.into())
+            };
+            assert_eq!(tenant_of(&policy, ""), Some("acme".into()));
+            assert_eq!(tenant_of(&policy, "rival"), None);
             assert!(!is_denied(&mut policy, Change::RemoveUser("ada".to_owned())));
-            assert_eq!(policy.tenant_of_external("ada", ""), None);
-            assert_eq!(policy.tenant_of_external("ada", "acme"), Some("acme"));
+            assert_eq!(tenant_of(&policy, ""), None);
+            assert_eq!(tenant_of(&policy, "acme"), Some("acme".into()));
         }
     }
 

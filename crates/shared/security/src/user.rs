@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::{Credential, Grant};
+use crate::{Credential, Grant, TenantName};
 
 /// Maximum length of a user or role name in bytes.
 pub(crate) const NAME_MAX: usize = 128;
@@ -31,9 +31,9 @@ pub struct Role {
 pub struct User {
     /// The user name.
     pub name: String,
-    /// The user's tenant, or empty for the default tenant.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub tenant: String,
+    /// The user's tenant.
+    #[serde(default, skip_serializing_if = "TenantName::is_default")]
+    pub tenant: TenantName,
     /// The names of the roles.
     #[serde(default)]
     pub roles: Vec<String>,
@@ -126,7 +126,7 @@ impl User {
     pub fn new(name: &str) -> Self {
         Self {
             name: name.to_owned(),
-            tenant: String::new(),
+            tenant: TenantName::DEFAULT,
             roles: Vec::new(),
             grants: Vec::new(),
             credentials: Vec::new(),
@@ -171,8 +171,8 @@ impl User {
         if is_service_name(&self.name) {
             return Err(UserError::Name);
         }
-        if !self.tenant.is_empty() {
-            check_name(&self.tenant)?;
+        if let Some(tenant) = self.tenant.named() {
+            check_name(tenant)?;
         }
 
         bounded("grants", self.grants.len(), GRANTS_MAX)?;

@@ -10,6 +10,7 @@ use broker_api::{Durability, Node, Protocol, Seed, ShardId};
 use consensus::simulation::sleep;
 use consensus::{Leadership, Shard};
 use driver::{ExternalWorkers, Quorum};
+use security::TenantName;
 use service::ServiceRegistry;
 use shard_client::{HandoverAction, HandoverStep};
 use storage::Engine;
@@ -62,7 +63,7 @@ fn options(seed: Seed, node: Node, services: Arc<ServiceRegistry>) -> TenantOpti
         authenticator: None,
         services: Some(services),
         quota: <_>::default(),
-        tenant: Arc::default(),
+        tenant: TenantName::DEFAULT,
         audit: <_>::default(),
         retained: <_>::default(),
         max_delayed_bytes: None,
@@ -233,7 +234,7 @@ async fn open(
     let turn_taking = TurnTakingEngine::start(process, slot.shard(), engine.clone());
 
     let open = move || {
-        let ports = Vec::from_iter(home.map(|_| (CLIENT_PORT, TENANT.to_owned())));
+        let ports = Vec::from_iter(home.map(|_| (CLIENT_PORT, TENANT.into())));
         let options = Box::new(move || options(seed, node.clone(), services.clone()));
         let tenants = slot.open(Arc::new(turn_taking), ports, options)?;
         create_tenant(&tenants, home).map(|()| tenants)

@@ -12,7 +12,7 @@ use driver::{
     BridgedPeer, ConnectionLimits, ListenerInfo, LocalClient, LocalClients, Outgoing, Settings,
     SteppedWorker, read_clocks,
 };
-use security::{Credential, Identity, User};
+use security::{Credential, Identity, TenantName, User};
 use service::{Service, ServiceContext, ServiceRegistry};
 use storage::Engine;
 use storage::memory::MemoryEngine;
@@ -161,7 +161,7 @@ impl TestServer {
     /// Creates or replaces a user with [`PASSWORD`] and grants like `allow all subject **`.
     pub fn put_user(&self, tenant: &str, name: &str, grants: &[&str]) -> Identity {
         self.change_policy(Change::PutUser(User {
-            tenant: tenant.to_owned(),
+            tenant: tenant.into(),
             grants: grants.iter().map(|grant| grant.parse().expect(grant)).collect(),
             credentials: vec![Credential::token("", PASSWORD.as_bytes(), None)],
             ..User::new(name)
@@ -177,7 +177,7 @@ impl TestServer {
 
     /// Connects a local client that can use every resource of a tenant.
     pub fn client(&self, tenant: &str) -> LocalClient {
-        self.context.connect_privileged(tenant, "test").expect("the tenant exists")
+        self.context.connect_privileged(&tenant.into(), "test").expect("the tenant exists")
     }
 
     /// Connects to the protocol with this name.
@@ -282,7 +282,7 @@ fn tenant_options(
             authenticator: Some(Arc::new(TestAuthenticator)),
             services: Some(services.clone()),
             quota: <_>::default(),
-            tenant: Arc::default(),
+            tenant: TenantName::DEFAULT,
             audit: <_>::default(),
             retained: <_>::default(),
             max_delayed_bytes: None,

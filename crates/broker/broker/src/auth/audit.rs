@@ -16,6 +16,7 @@ use broker_api::Retention;
 use catalog::Catalog;
 use model::budget::MemoryBudget;
 use model::system_subjects::AUDIT_STREAM;
+use security::TenantName;
 use storage::{Engine, LogId, Op};
 
 use self::event::event_key;
@@ -87,7 +88,7 @@ struct AuditState {
     last_number: u64,
     sections: [Section; AuditKind::ALL.len()],
     /// The ids of the named tenants.
-    tenant_ids: BTreeMap<String, u32>,
+    tenant_ids: BTreeMap<TenantName, u32>,
     /// The stored events that wait for the home of the default tenant.
     unsent: Vec<AuditEvent>,
 }
@@ -129,9 +130,9 @@ impl AuditLog {
     }
 
     /// Sets the id of the tenant that now has a name, or `None` after its removal.
-    pub(crate) fn set_tenant_id(&self, name: &str, id: Option<u32>) {
+    pub(crate) fn set_tenant_id(&self, name: &TenantName, id: Option<u32>) {
         match id {
-            Some(id) => self.lock().tenant_ids.insert(name.to_owned(), id),
+            Some(id) => self.lock().tenant_ids.insert(name.clone(), id),
             None => self.lock().tenant_ids.remove(name),
         };
     }
@@ -344,7 +345,7 @@ struct Section {
     is_failing: bool,
     dropped: usize,
     /// The stored events of each tenant and user, in the order of their numbers.
-    rows: BTreeMap<(String, String), VecDeque<Row>>,
+    rows: BTreeMap<(TenantName, String), VecDeque<Row>>,
     bytes: usize,
     bytes_max: usize,
     log: Option<LogId>,
@@ -465,9 +466,9 @@ impl Section {
             return;
         }
 
-        let mut tenants = BTreeMap::<&str, TenantRows<'_>>::new();
+        let mut tenants = BTreeMap::<&TenantName, TenantRows<'_>>::new();
         for ((tenant, _), rows) in &mut self.rows {
-            tenants.entry(tenant.as_str()).or_default().add_user(rows);
+            tenants.entry(tenant).or_default().add_user(rows);
         }
 
         while is_over(count, self.bytes) {

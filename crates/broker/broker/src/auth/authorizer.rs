@@ -33,7 +33,7 @@ use model::sharded::ShardedMap;
 use model::subject::Subject;
 use security::{
     AccessPolicy, Action, Bans, CheckCost, Denial, Grantee, Identity, Origin, Permissions,
-    PermissionsCompiler, Quota, ResourceKind,
+    PermissionsCompiler, Quota, ResourceKind, TenantName,
 };
 
 use self::login::Membership;
@@ -46,7 +46,7 @@ use crate::context::ids::SessionId;
 use crate::context::turn_steps::TurnSteps;
 use crate::peers::Peers;
 use crate::routing::router::Route;
-use crate::user_usage::{Quantity, UserUsage, has_default_users};
+use crate::user_usage::{Quantity, UserUsage};
 
 /// The authentication state of a connection.
 #[derive(Clone, Debug)]
@@ -113,22 +113,22 @@ struct ConnectedUser {
 struct Captures {
     compiler: PermissionsCompiler,
     /// The tenant of the streams, in which the compiled permissions apply.
-    tenant: String,
+    tenant: TenantName,
 }
 
 impl Default for Captures {
     fn default() -> Self {
-        Self::new("")
+        Self::new(&TenantName::DEFAULT)
     }
 }
 
 impl Captures {
-    fn new(tenant: &str) -> Self {
+    fn new(tenant: &TenantName) -> Self {
         let compiler = PermissionsCompiler::new(tenant, |token| {
             let subject = render::stream_name::parse(token);
             subject.map_or_else(|_| token.to_vec(), |subject| subject.as_bytes().to_vec())
         });
-        Self { compiler, tenant: tenant.to_owned() }
+        Self { compiler, tenant: tenant.clone() }
     }
 
     /// Compiles the permissions of a client. Its denies for streams also apply to their subjects.
@@ -192,7 +192,7 @@ impl AuthState {
 
     /// Returns `true` if the user of such a connection belongs to the default tenant.
     fn is_default_user(&self, membership: Membership) -> bool {
-        membership.has_selected_tenant || has_default_users(&self.captures.tenant)
+        membership.has_selected_tenant || self.captures.tenant.has_default_users()
     }
 
     /// Adds a connection, or replaces its entry.
@@ -344,16 +344,16 @@ pub(crate) struct Authorizer {
 }
 
 impl Authorizer {
-    /// Creates the authorizer of a tenant. The default tenant has an empty name.
+    /// Creates the authorizer of a tenant.
     pub(crate) fn new(
         policy: AccessPolicy,
         bans: Bans,
         default_quota: Quota,
-        tenant: &str,
+        tenant: &TenantName,
         peers: &Peers,
     ) -> Self {
         let captures = Captures::new(tenant);
-        let tenant = (!tenant.is_empty()).then(|| Grantee::Tenant(tenant.to_owned()));
+        let tenant = tenant.named().map(|name| Grantee::Tenant(name.to_owned()));
         let authorizer = Self {
             state: RwLock::new(AuthState {
                 default_quota,
@@ -953,7 +953,7 @@ mod tests {
             AccessPolicy::default(),
             Bans::default(),
             Quota::default(),
-            "",
+            &TenantName::DEFAULT,
             &Peers::default(),
         );
         let auth = |slot, user: &str| {

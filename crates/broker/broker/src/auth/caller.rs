@@ -7,15 +7,15 @@ use broker_api::{ClientLabel, ConnId, LoggedClient, RequestError, ServiceCall};
 use bytes::Bytes;
 use model::budget::MemoryAccount;
 use model::record::Record;
-use security::{Identity, Permissions};
+use security::{Identity, Permissions, TenantName};
 
 use super::principal::Principal;
 
 /// The client on whose behalf a service acts.
 #[derive(Clone, Debug)]
 pub struct CallerInfo {
-    /// The tenant's name, which is empty for the default tenant.
-    pub tenant: Arc<str>,
+    /// The tenant's name.
+    pub tenant: TenantName,
     /// The authenticated identity.
     pub identity: Arc<Identity>,
     /// The client id, or empty.

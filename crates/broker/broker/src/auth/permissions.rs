@@ -9,7 +9,9 @@ use model::filter::{Filter, FilterToken, WildcardScope};
 use model::record::{Address, Exchange};
 use model::render;
 use model::subject::{INBOX, Subject};
-use security::{Action, Decision, Denial, FilterCoverage, Permissions, ResourceKind, Symbol};
+use security::{
+    Action, Decision, Denial, FilterCoverage, Permissions, ResourceKind, Symbol, TenantName,
+};
 
 use super::denies::{check_queue, check_subscription, names_foreign_replies};
 use crate::routing::bindings::EXCHANGE_PREFIX;
@@ -87,7 +89,7 @@ impl MatchedBytes {
 /// The grants of the default tenant are not limited, because only the server's administrators give
 /// them.
 pub(crate) fn check_matching_cost(
-    tenant: &str,
+    tenant: &TenantName,
     permissions: &Permissions,
     matched: impl FnOnce() -> MatchedBytes,
 ) -> Result<(), RequestError> {
@@ -97,8 +99,7 @@ pub(crate) fn check_matching_cost(
     const KINDS: [ResourceKind; 4] =
         [ResourceKind::Subject, ResourceKind::Stream, ResourceKind::Queue, ResourceKind::Exchange];
 
-    let is_default_tenant = tenant.is_empty();
-    if is_default_tenant {
+    if tenant.is_default() {
         return Ok(());
     }
     let MatchedBytes { names, filters } = matched();

@@ -10,7 +10,7 @@ use super::authenticator::AuthResult;
 pub(crate) fn describe_login(policy: &AccessPolicy, identity: &Identity) -> VerifiedLogin {
     VerifiedLogin {
         identity: identity.clone(),
-        tenant: policy.tenant(identity).to_owned(),
+        tenant: policy.tenant(identity).clone(),
         password_hash: policy.password_id(identity),
     }
 }

@@ -386,9 +386,9 @@ impl TenantHandle {
             AccessRequest::DescribePolicy => {
                 // In a protocol's tenant, the user's own tenant is usually the default one.
                 let policy = cx.shared.authorizer.policy();
-                let own_tenant = policy.tenant(&cx.actor(reply_to.conn).identity).to_owned();
-                let is_of_protocol = security::is_protocol_tenant(&cx.shared.tenant);
-                let tenant: &str = if is_of_protocol { &own_tenant } else { &cx.shared.tenant };
+                let own_tenant = policy.tenant(&cx.actor(reply_to.conn).identity).clone();
+                let is_of_protocol = cx.shared.tenant.is_of_protocol();
+                let tenant = if is_of_protocol { &own_tenant } else { &cx.shared.tenant };
                 let visible = policy.visible_in(tenant);
                 cx.reply(reply_to, Reply::Policy(visible));
             }

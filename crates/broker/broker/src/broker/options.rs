@@ -7,7 +7,7 @@ use broker_api::{
 };
 use catalog::Catalog;
 use model::budget::MemoryBudget;
-use security::Quota;
+use security::{Quota, TenantName};
 
 use crate::auth::audit::AuditOptions;
 use crate::auth::authenticator::Authenticator;
@@ -78,8 +78,8 @@ pub struct TenantOptions {
     pub services: Option<Arc<dyn ServiceHost>>,
     /// The default quota, which tenants, roles and users can override.
     pub quota: Quota,
-    /// The tenant name, which is empty for the default tenant.
-    pub tenant: Arc<str>,
+    /// The tenant name.
+    pub tenant: TenantName,
     /// The settings of the audit log.
     pub audit: AuditOptions,
     /// The limits on retained messages.

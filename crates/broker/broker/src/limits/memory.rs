@@ -8,6 +8,7 @@
 
 use broker_api::{Limit, RequestError};
 use model::budget::MemoryAccount;
+use security::TenantName;
 
 /// The default memory quota of a named tenant, in percent of the budget.
 const TENANT_SHARE: u64 = 25;
@@ -83,14 +84,14 @@ pub(crate) fn check(
 }
 
 /// Sets the quota of a tenant's account.
-pub(crate) fn set_quota(account: &MemoryAccount, tenant: &str, configured: Option<u64>) {
+pub(crate) fn set_quota(account: &MemoryAccount, tenant: &TenantName, configured: Option<u64>) {
     account.set_quota(quota_of(account.limit(), tenant, configured));
 }
 
-/// Returns the memory quota of a tenant in bytes. Without a configured quota, the default tenant, whose
-/// name is empty, and the tenants of protocols get the whole budget.
-pub(crate) fn quota_of(budget: u64, tenant: &str, configured: Option<u64>) -> u64 {
-    let has_whole_budget = tenant.is_empty() || security::is_protocol_tenant(tenant);
+/// Returns the memory quota of a tenant in bytes. Without a configured quota, the default tenant and the
+/// tenants of protocols get the whole budget.
+pub(crate) fn quota_of(budget: u64, tenant: &TenantName, configured: Option<u64>) -> u64 {
+    let has_whole_budget = tenant.has_default_users();
     let default = if has_whole_budget { budget } else { budget / 100 * TENANT_SHARE };
     configured.unwrap_or(default)
 }
@@ -108,7 +109,7 @@ mod tests {
         let budget = Arc::new(MemoryBudget::new(10_000));
         ["", "guest"].map(|tenant| {
             let account = MemoryAccount::new(budget.clone());
-            set_quota(&account, tenant, None);
+            set_quota(&account, &tenant.into(), None);
             account
         })
     }

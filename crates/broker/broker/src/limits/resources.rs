@@ -19,6 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use broker_api::{BlockedReason, RequestError};
 use catalog::Stream;
 use model::budget::{MemoryAccount, MemoryClass, PressureLevel};
+use security::TenantName;
 use storage::{Engine, Health, LogId, Op, SubmitError};
 
 use super::memory::{Priority, available};
@@ -314,7 +315,7 @@ pub(crate) fn stored_bytes(cx: &impl Context, stream: &Stream) -> u64 {
 
 /// Logs a change of the reason for blocking, with the remedy.
 pub(crate) fn log_blocked_change(
-    tenant: &str,
+    tenant: &TenantName,
     before: Option<BlockedReason>,
     now: Option<BlockedReason>,
     budget: &MemoryAccount,
@@ -338,7 +339,7 @@ pub(crate) fn log_blocked_change(
                  stored messages can still be read"
         ),
         BlockedReason::OverQuota => tracing::warn!(
-            tenant,
+            tenant = tenant.api_name(),
             "publishing blocked: {why}; lower the retention limits of its streams, or \
                  raise its stored_bytes quota"
         ),

@@ -14,7 +14,7 @@ use hashbrown::HashMap;
 use model::budget::{heap_bytes, slot_bytes};
 use model::filter::Filter;
 use model::record::Exchange;
-use security::Permissions;
+use security::{Permissions, TenantName};
 use sha2::{Digest, Sha256};
 
 use super::target::is_private;
@@ -294,7 +294,7 @@ impl InterestTable {
             .insert(conn, LeafLinkState { origin, is_isolated: open.is_isolated, entries: 0 });
         let watchers = if open.is_isolated { &mut self.isolated } else { &mut self.connected };
         watchers.insert(conn, watcher);
-        LeafLinkOpened { tenant: String::new(), user: user.to_string(), origin, interest }
+        LeafLinkOpened { tenant: TenantName::DEFAULT, user: user.to_string(), origin, interest }
     }
 
     /// Returns all interest that a link is told of, with the markers first.

@@ -34,8 +34,8 @@ impl SharedState {
     ///
     /// A new event is submitted at once, so it is durable when a later write is.
     pub(crate) fn record_audit(self: &Arc<Self>, mut event: AuditEvent) {
-        if !self.tenant.is_empty() {
-            event.tenant = self.tenant.to_string();
+        if !self.tenant.is_default() {
+            event.tenant = self.tenant.clone();
             event.tenant_id = self.shards.tenant();
         }
         let owner = self.audit_owner();

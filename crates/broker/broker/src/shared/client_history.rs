@@ -77,7 +77,7 @@ impl SharedState {
         if above_rate > 0 {
             add(&self.counters.client_events_dropped, above_rate);
             tracing::warn!(
-                tenant = &*self.tenant,
+                tenant = self.tenant.api_name(),
                 dropped = above_rate,
                 "failed to add refused logins to the client history: they exceed its rate; find \
                  their addresses in the audit log, and repair or ban these clients"
@@ -86,7 +86,7 @@ impl SharedState {
         if without_room > 0 {
             add(&self.counters.client_events_dropped, without_room);
             tracing::warn!(
-                tenant = &*self.tenant,
+                tenant = self.tenant.api_name(),
                 dropped = without_room,
                 "failed to add events to the client history: too many are waiting for storage; \
                  check the disk and, in a cluster, the leader of the tenant's home"

@@ -8,7 +8,7 @@
 //! key = day u32, tenant name, 0 u8, tenant id u32        value = 4 x u64 traffic, 5 x f64 hours
 //! ```
 //!
-//! A kernel is the set of brokers on one shard. A tenant's home is the shard that owns its catalog.
+//! The glossary in `ARCHITECTURE.md` defines the kernel and the home.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -152,7 +152,7 @@ impl Tenants {
             };
             let row = ledger
                 .rows
-                .entry(row_key(day_of(now), broker.tenant(), id))
+                .entry(row_key(day_of(now), broker.tenant().api_name(), id))
                 .or_insert_with_key(load);
             // Traffic adds its growth since the last sample. Connections and stored bytes add their
             // current level multiplied by the elapsed hours.

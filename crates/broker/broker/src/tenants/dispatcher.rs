@@ -17,7 +17,9 @@ use broker_api::{
 use bytes::Bytes;
 use hashbrown::HashMap;
 use model::budget::MemoryAccount;
-use security::{Action, DEFAULT_TENANT, Denial, Identity, Permissions, RateLimit, ResourceKind};
+use security::{
+    Action, DEFAULT_TENANT, Denial, Identity, Permissions, RateLimit, ResourceKind, TenantName,
+};
 
 use self::routers::RouterConnections;
 use super::{DEFAULT_TENANT_ID, TenantId, Tenants};
@@ -242,12 +244,13 @@ impl TenantDispatcher {
 
         // A protocol's tenant stands for `/`, so it refuses the same clients. The HTTP APIs also
         // select it for administrators, who need no grant for data.
-        if security::is_protocol_tenant(name)
+        let tenant_name = TenantName::from(name);
+        if tenant_name.is_of_protocol()
             && !is_in_process
             && let Some(user) = &principal
         {
             let permissions =
-                policy.permissions_in(name, &user.identity, &user.client, user.address);
+                policy.permissions_in(&tenant_name, &user.identity, &user.client, user.address);
             self.check_use_of_tenant(now, conn, name, &permissions)?;
         }
 
@@ -258,7 +261,8 @@ impl TenantDispatcher {
             return Err(self.deny(now, conn, Denial::OtherTenant));
         }
 
-        let Some(principal) = principal.filter(|user| can_select_tenant(&policy, user, name))
+        let Some(principal) =
+            principal.filter(|user| can_select_tenant(&policy, user, &tenant_name))
         else {
             let area = format!("tenants.{name}");
             return Err(self.with_connection(conn, |handle| {
@@ -283,15 +287,15 @@ impl TenantDispatcher {
     /// of that.
     fn belongs_to_default_tenant(&self, conn: ConnId) -> bool {
         let shared = &self.handle(conn).broker.shared;
-        if !security::is_protocol_tenant(&shared.tenant) {
-            return shared.tenant.is_empty();
+        if !shared.tenant.is_of_protocol() {
+            return shared.tenant.is_default();
         }
         // An administrator can also confine a user to this tenant, as to any other.
         let policy = shared.authorizer.policy();
         shared
             .authorizer
             .principal(conn)
-            .is_none_or(|user| policy.tenant(&user.identity).is_empty())
+            .is_none_or(|user| policy.tenant(&user.identity).is_default())
     }
 
     /// Records a denial in the audit log, and returns its error.
@@ -376,7 +380,7 @@ impl TenantDispatcher {
         };
 
         let conn = completion.reply_to.conn;
-        let member = completion.policy.user(user).filter(|user| !user.tenant.is_empty());
+        let member = completion.policy.user(user).filter(|user| !user.tenant.is_default());
         let of_user = member.and_then(|user| self.tenants.broker(&user.tenant));
         let broker = of_user.as_ref().unwrap_or(&self.handle(conn).broker);
         let event = HistoryEvent::new(HistoryEventKind::Refused(refusal), now.unix_ms, user, "");
@@ -569,9 +573,9 @@ impl TenantDispatcher {
     fn is_in_own_tenant(&self, conn: ConnId) -> bool {
         let shared = &self.handle(conn).broker.shared;
         let is_member = |principal: Arc<Principal>| {
-            *shared.authorizer.policy().tenant(&principal.identity) == *shared.tenant
+            *shared.authorizer.policy().tenant(&principal.identity) == shared.tenant
         };
-        shared.tenant.is_empty() || shared.authorizer.principal(conn).is_some_and(is_member)
+        shared.tenant.is_default() || shared.authorizer.principal(conn).is_some_and(is_member)
     }
 
     /// Ends the connections of closed brokers in the next slots, and continues in a later iteration.
@@ -685,7 +689,8 @@ impl TenantDispatcher {
         protocol: u8,
         needs_login: bool,
     ) -> bool {
-        let id_of = |name: &str| self.tenants.read_others().names.get(name).copied();
+        let id_of =
+            |tenant: &TenantName| self.tenants.read_others().names.get(tenant.named()?).copied();
         let tenant_of_protocol = match self.tenants.protocol_tenants.get(&protocol) {
             None => Some(DEFAULT_TENANT_ID),
             Some(name) => id_of(name),

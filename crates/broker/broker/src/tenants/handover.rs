@@ -257,7 +257,7 @@ fn leave_out_largest(
             }
             Part::Consumers => {
                 tracing::warn!(
-                    tenant = &**broker.tenant(),
+                    tenant = broker.tenant().api_name(),
                     bytes,
                     "dropping {} JetStream consumers with `mem_storage`: a handover carries at most \
                      {} MiB; their clients must create them again",
@@ -270,7 +270,7 @@ fn leave_out_largest(
                 let backlog = snapshot.queues.drop_backlog(id).expect("each part is listed once");
                 if throttle.admit(now.unix_ms).is_some() {
                     tracing::warn!(
-                        tenant = &**broker.tenant(),
+                        tenant = broker.tenant().api_name(),
                         messages = backlog.messages.len(),
                         bytes,
                         "dropping the transient messages of queue {} and disconnecting its \

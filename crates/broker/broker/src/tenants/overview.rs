@@ -1,7 +1,7 @@
 //! Monitoring statistics over all tenants: totals, and the largest entries by name.
 //!
-//! `first` is the broker of the default tenant. A tenant's home is the shard that owns its catalog,
-//! and its broker on any other shard is a host.
+//! `first` is the broker of the default tenant. The glossary in `ARCHITECTURE.md` defines the home and
+//! the host.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 
 use broker_api::ConnId;
 use bytes::Bytes;
+use security::TenantName;
 
 use super::{TenantId, Tenants};
 use crate::broker::TenantBroker;
@@ -22,8 +23,8 @@ use crate::context::tables::table;
 use crate::pins::{ConsumerBacklog, DroppedRecords};
 use crate::serial_work::SerialWork;
 
-/// A value with the name of its tenant, which is empty for the default tenant.
-pub type PerTenant<T> = (Arc<str>, T);
+/// A value with the name of its tenant.
+pub type PerTenant<T> = (TenantName, T);
 
 /// Statistics of all tenants together.
 #[derive(Clone, Debug, Default)]
@@ -145,10 +146,9 @@ impl Tenants {
     pub fn stalled_move(&self) -> Option<String> {
         self.homes().iter().find_map(|broker| {
             let text = broker.lock().stalled_move()?;
-            Some(if broker.tenant().is_empty() {
-                text
-            } else {
-                format!("tenant {}: {text}", broker.tenant())
+            Some(match broker.tenant().named() {
+                None => text,
+                Some(name) => format!("tenant {name}: {text}"),
             })
         })
     }

@@ -166,7 +166,7 @@ fn audit_log_keeps_changes_beside_many_denials_and_a_busy_tenant() {
         let now = broker.now.unix_ms;
         let change = AuditEvent::done(&actor, now, "create queue b".to_owned());
         broker.inner.record_audit(AuditEvent { kind: AuditKind::Denial, ..change.clone() });
-        broker.inner.record_audit(AuditEvent { tenant: "acme".to_owned(), ..change });
+        broker.inner.record_audit(AuditEvent { tenant: "acme".into(), ..change });
     }
     broker.run_until_idle();
     assert_eq!(denied(&broker).len(), 513);

@@ -49,7 +49,7 @@ impl Workers {
 
     fn open(&self) -> Result<Arc<Tenants>, OpenError> {
         let config = TestConfig { budget: self.budget.clone(), ..TestConfig::default() };
-        let ports = vec![(ACME, "acme".to_owned())];
+        let ports = vec![(ACME, "acme".into())];
         self.slot.open(self.engine.clone(), ports, config.into_options(self.now))
     }
 
@@ -125,7 +125,8 @@ fn reopened_brokers_recover_and_closed_ones_leave_nothing() {
         if cycle == 0 {
             tenants.create("acme").unwrap();
         }
-        let brokers = ["", "acme"].map(|name| Arc::downgrade(&tenants.broker(name).unwrap()));
+        let brokers =
+            ["", "acme"].map(|name| Arc::downgrade(&tenants.broker(&name.into()).unwrap()));
         drop(tenants);
         workers.run_until_idle();
         assert!(workers.sink.replies.is_empty(), "a completion of a closed broker was handled");

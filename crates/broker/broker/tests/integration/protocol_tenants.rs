@@ -128,7 +128,10 @@ fn protocol_tenant_leaves_a_fifth_of_the_disk_to_the_other_protocols() {
     let tenant_id = 1;
     for (used, is_blocked) in [(790, false), (800, true)] {
         broker.tenants.share_disk(used, 1_000 - used, &BTreeMap::from([(tenant_id, used)]));
-        assert_eq!(broker.tenants.broker(TENANT).unwrap().blocked_reason().is_some(), is_blocked);
+        assert_eq!(
+            broker.tenants.broker(&TENANT.into()).unwrap().blocked_reason().is_some(),
+            is_blocked
+        );
         assert!(broker.tenants.first().blocked_reason().is_none());
     }
 }

@@ -132,7 +132,7 @@ fn tenant_quota_is_shared_by_its_users() {
     broker.tenants.create("acme").unwrap();
     for name in ["ada", "bob"] {
         put_user(&broker, name, ALL);
-        let tenant = "acme".to_owned();
+        let tenant = "acme".into();
         let user = User { tenant, ..(**broker.inner.policy().user(name).unwrap()).clone() };
         broker.inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
     }
@@ -181,10 +181,8 @@ fn tenant_storage_quota_blocks_only_that_tenant() {
     broker.tenants.create("acme").unwrap();
     put_user(&broker, "ada", ALL);
     put_user(&broker, "eve", ALL);
-    let user = User {
-        tenant: "acme".to_owned(),
-        ..(**broker.inner.policy().user("ada").unwrap()).clone()
-    };
+    let user =
+        User { tenant: "acme".into(), ..(**broker.inner.policy().user("ada").unwrap()).clone() };
     broker.inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
     let acme = |stored_bytes| {
         let quota = Quota { stored_bytes, ..Quota::default() };

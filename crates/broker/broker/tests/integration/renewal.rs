@@ -113,7 +113,7 @@ fn refused_renewal_is_audited_with_its_user_and_tenant() {
     assert!(!log_in(&mut broker, client, "eve|beta|admin"));
 
     let event = broker.inner.audit(0, 100).pop().unwrap();
-    assert_eq!((&*event.user, &*event.tenant), ("eve", "acme"));
+    assert_eq!((&*event.user, event.tenant.api_name()), ("eve", "acme"));
     assert_eq!(event.action, "renew the login as eve of tenant beta");
 }
 

@@ -21,7 +21,7 @@ use crate::harness::{TestBroker, TestConfig, conn, memory, message};
 
 pub(crate) fn put_user(broker: &TestBroker, name: &str, tenant: &str) {
     let user = User {
-        tenant: tenant.to_owned(),
+        tenant: tenant.into(),
         grants: ["subject", "stream", "queue", "group"]
             .map(|kind| format!("allow all {kind} **").parse().unwrap())
             .into(),

@@ -11,6 +11,7 @@ use broker_api::{Durability, Node, Protocol, Seed};
 use driver::{ConnectionLimits, Driver, MemoryNetwork, Settings, read_clocks};
 use model::budget::MemoryBudget;
 use rustix::time::{ClockId, clock_gettime};
+use security::TenantName;
 use storage::Engine;
 use storage_journal::vfs::RealFs;
 use storage_journal::{JournalEngine, Options};
@@ -116,7 +117,7 @@ pub(crate) fn tenant_options(settings: &Settings) -> TenantOptions {
         authenticator: None,
         services: None,
         quota: broker::Quota::default(),
-        tenant: Arc::default(),
+        tenant: TenantName::DEFAULT,
         audit: broker::AuditOptions::default(),
         retained: broker::RetainedLimits::default(),
         max_delayed_bytes: None,

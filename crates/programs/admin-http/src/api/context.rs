@@ -28,7 +28,7 @@ use broker_api::{
 use bytes::Bytes;
 use driver::CallError;
 use driver::websocket::is_loopback_host;
-use security::{Action, Grant, Identity, LoginMethod};
+use security::{Action, Grant, Identity, LoginMethod, TenantName};
 
 use super::audit_hook::{self, AuditedAction};
 use super::response_memory::PagePermit;
@@ -104,7 +104,7 @@ pub(super) struct ApiContext {
     admin_client: Option<driver::LocalClient>,
     broker: Arc<TenantBroker>,
     /// The tenant of the caller, whichever one it has selected.
-    own_tenant: Arc<str>,
+    own_tenant: TenantName,
     identity: Identity,
     has_token: bool,
     /// The login session, if the request was authenticated by its cookie.
@@ -292,8 +292,8 @@ fn connect_client(
     client.ok_or_else(|| authentication_failed(services, peer, Some(&identity.user)))
 }
 
-fn tenant_broker(services: &Services, tenant: &str) -> ApiResult<Arc<TenantBroker>> {
-    services.tenants.broker(tenant).ok_or_else(|| HttpError::not_found("tenant", tenant))
+fn tenant_broker(services: &Services, tenant: &TenantName) -> ApiResult<Arc<TenantBroker>> {
+    services.tenants.broker(tenant).ok_or_else(|| HttpError::not_found("tenant", tenant.api_name()))
 }
 
 impl ApiContext {
@@ -376,7 +376,12 @@ impl ApiContext {
         if self.confined_to().is_some() {
             return Ok(None);
         }
-        Ok(self.services()?.config.node().tenant_of_protocol(protocol).map(str::to_owned))
+        Ok(self
+            .services()?
+            .config
+            .node()
+            .tenant_of_protocol(protocol)
+            .map(|tenant| tenant.grant_name().to_owned()))
     }
 
     /// Returns the address and the identity of the caller.
@@ -386,7 +391,8 @@ impl ApiContext {
 
     /// Switches to the data of a tenant. An empty name and `/` keep the current tenant.
     pub(super) async fn select_tenant(&mut self, name: &str) -> ApiResult<()> {
-        if name.is_empty() {
+        let tenant = TenantName::from(name);
+        if tenant.is_default() {
             return Ok(());
         }
 
@@ -402,8 +408,8 @@ impl ApiContext {
         }
 
         // Only a caller who could select the tenant learns that it does not exist.
-        self.broker = tenant_broker(self.services()?, name).map_err(|not_found| {
-            let is_in_default_tenant = self.broker.tenant().is_empty();
+        self.broker = tenant_broker(self.services()?, &tenant).map_err(|not_found| {
+            let is_in_default_tenant = self.broker.tenant().is_default();
             if is_in_default_tenant && self.can_describe(&format!("tenants.{name}")) {
                 not_found
             } else {
@@ -500,12 +506,12 @@ impl ApiContext {
     /// Returns `true` if the request covers this tenant. That of a user of the default tenant covers all
     /// tenants, unless it has a `Tenant` header.
     pub(super) fn includes_tenant(&self, tenant: &str) -> bool {
-        self.broker.tenant().is_empty() || tenant == &**self.broker.tenant()
+        self.broker.tenant().named().is_none_or(|own| own == tenant)
     }
 
     /// Returns the named tenant to which the caller belongs, and which it cannot leave.
-    pub(super) fn confined_to(&self) -> Option<&str> {
-        Some(&*self.own_tenant).filter(|name| !name.is_empty())
+    pub(super) fn confined_to(&self) -> Option<&TenantName> {
+        Some(&self.own_tenant).filter(|tenant| !tenant.is_default())
     }
 
     /// Returns the users, roles and quotas that the caller's tenant can see.
@@ -687,8 +693,9 @@ impl ApiContext {
             let allowed = |area: &&str| self.admin_client().has_permission(action, area);
             AREAS.iter().copied().filter(allowed).map(str::to_owned).collect()
         };
-        let tenant =
-            |services: &Services| services.broker.policy().tenant(&self.identity).to_owned();
+        let tenant = |services: &Services| {
+            services.broker.policy().tenant(&self.identity).api_name().to_owned()
+        };
         WhoAmI {
             user: self.identity.user.to_string(),
             roles,

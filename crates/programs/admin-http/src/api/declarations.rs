@@ -81,8 +81,7 @@ impl<'a> Declarations<'a> {
     }
 
     fn client(&self) -> Client<'_> {
-        let tenant: &str = self.cx.broker().tenant();
-        let vhost = if tenant.is_empty() { security::DEFAULT_TENANT } else { tenant };
+        let vhost = self.cx.broker().tenant().grant_name();
         Client { broker: &self.executor, node: &self.node, vhost, user: self.cx.user() }
     }
 

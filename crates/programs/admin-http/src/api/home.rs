@@ -16,7 +16,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use broker_api::{Notice, ShardId};
 use driver::LocalEvent;
-use security::Identity;
+use security::{Identity, TenantName};
 
 use super::context::{ApiContext, Authenticated, Delegated};
 use super::routes::connections::{home::id_at, read_id_on};
@@ -111,7 +111,8 @@ fn shard_of(
             let Some(Query(query)) = query.filter(|query| query.tail.is_some()) else {
                 return ShardId::META;
             };
-            let tenant = query.tenant.filter(|name| !name.is_empty());
+            let tenant =
+                query.tenant.as_deref().map(TenantName::from).filter(|name| !name.is_default());
             let named_broker = tenant.and_then(|name| services.tenants.broker(&name));
             named_broker.as_ref().unwrap_or(cx.broker()).home()
         }

@@ -88,7 +88,7 @@ async fn execute(
         body: &body,
     };
 
-    let user = format!("{}/{}", identity.tenant, identity.user);
+    let user = format!("{}/{}", identity.tenant.api_name(), identity.user);
     let _permits = match (request.method, request.path.split('/').next()) {
         (_, Some("health")) => (None, None),
         // An import takes no shared permit, because it can take long and holds no list in memory.
@@ -134,7 +134,11 @@ pub(crate) async fn import(
             has_cluster_secret: false,
         },
         identity: Identity { roles, ..service::privileged_identity("definitions") },
-        protocol_tenant: services.config.node().tenant_of_protocol(PROTOCOL).map(str::to_owned),
+        protocol_tenant: services
+            .config
+            .node()
+            .tenant_of_protocol(PROTOCOL)
+            .map(|tenant| tenant.grant_name().to_owned()),
         read_limits: None,
     };
     rabbitmq_management::import(&backend, file).await

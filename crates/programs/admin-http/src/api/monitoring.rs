@@ -318,7 +318,7 @@ impl ConnInfo {
             lang: stats.language,
             version: stats.version,
             authorized_user: client.user,
-            account: tenant.to_string(),
+            account: tenant.api_name().to_owned(),
         }
     }
 }
@@ -345,7 +345,7 @@ async fn connz(cx: ApiContext, PlainQuery(query): PlainQuery<ConnzQuery>) -> Api
     }
 
     let permit = cx.page_permit().await;
-    let includes = |(tenant, _): &PerTenant<ClientInfo>| cx.includes_tenant(tenant);
+    let includes = |(tenant, _): &PerTenant<ClientInfo>| cx.includes_tenant(tenant.api_name());
     let connz = list_connections(services, &query, includes, permit.max_bytes()).await;
     permit.respond(&connz)
 }

@@ -33,7 +33,7 @@ pub fn serve_sandbox_job(kind: &str) -> io::Result<()> {
 /// Waits until the caller can run jobs.
 pub(super) async fn slot(cx: &ApiContext) -> SandboxSlot {
     let caller = cx.with_handle(|handle, conn| handle.caller(conn));
-    cx.status().sandbox.slot(format!("{}/{}", caller.tenant, caller.identity.user)).await
+    cx.status().sandbox.slot(format!("{}/{}", caller.tenant.api_name(), caller.identity.user)).await
 }
 
 /// Returns the response for a job that has failed to process `object`.

@@ -116,7 +116,7 @@ pub(super) fn verify(
         return Err(TicketError::Expired);
     }
     let identity = Identity {
-        tenant: user.tenant.as_str().into(),
+        tenant: user.tenant.clone(),
         scope: token.scope(),
         expires_ms: Some(expires_ms),
         credential_digest: Some(digest.as_slice().into()),

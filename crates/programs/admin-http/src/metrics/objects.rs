@@ -43,7 +43,7 @@ impl ObjectCounters {
         let mut family = out.gauges("bucket_bytes", "Size of the 50 largest buckets.")?;
         for (tenant, (stream, size)) in buckets.iter().take(TOP_COUNT) {
             let bucket = String::from_utf8_lossy(&stream[STREAM_PREFIX.len()..]);
-            family.sample(&[("tenant", tenant), ("bucket", &bucket)], size.bytes)?;
+            family.sample(&[("tenant", tenant.api_name()), ("bucket", &bucket)], size.bytes)?;
         }
         Ok(())
     }

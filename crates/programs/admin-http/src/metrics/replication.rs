@@ -29,7 +29,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, replication: &Replication) ->
     if let Some(local_site) = &replication.site {
         all_sites.push(("".into(), local_site.status()));
     }
-    sites(out, all_sites.iter().map(|(tenant, site)| (&**tenant, site)).collect())
+    sites(out, all_sites.iter().map(|(tenant, site)| (tenant.api_name(), site)).collect())
 }
 
 fn sites(out: &mut MetricsEncoder<'_>, mut sites: Vec<(&str, &Site)>) -> fmt::Result {

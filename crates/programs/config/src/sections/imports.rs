@@ -132,10 +132,12 @@ fn export(table: &Table<ExportConfig>) -> Result<Export, ConfigError> {
     let types = [ResponseType::Singleton, ResponseType::Stream, ResponseType::Chunked];
     let types = types.map(|response_type| (response_type.as_str(), response_type));
     let export = Export {
-        tenant: keys.tenant.clone(),
+        tenant: keys.tenant.as_str().into(),
         kind,
         subject,
-        importers: table.is_set("importers").then(|| keys.importers.clone()),
+        importers: table
+            .is_set("importers")
+            .then(|| keys.importers.iter().map(|name| name.as_str().into()).collect()),
         account_token_position: position,
         response_type: choice(table, "response_type", &keys.response_type, &types)?,
         response_threshold: Some(Duration::from_millis(keys.response_threshold.0)),
@@ -149,8 +151,8 @@ fn import(table: &Table<ImportConfig>) -> Result<Import, ConfigError> {
     let (kind, subject) = subject(table, &keys.stream, &keys.service)?;
     Ok(Import {
         name: keys.name.clone(),
-        tenant: keys.tenant.clone(),
-        from: keys.from.clone(),
+        tenant: keys.tenant.as_str().into(),
+        from: keys.from.as_str().into(),
         kind,
         subject,
         to: keys.to.clone(),

@@ -54,7 +54,11 @@ impl JetStreamConfig {
     pub fn limits(&self) -> StreamLimits {
         let size = |limit: &OptionalLimit<ByteSize>| limit.0.map(|size| size.0);
         StreamLimits {
-            disabled_tenants: self.disabled_tenants.clone(),
+            disabled_tenants: self
+                .disabled_tenants
+                .iter()
+                .map(|name| name.as_str().into())
+                .collect(),
             streams: self.max_streams.0.map(u64::from),
             consumers: self.max_consumers.0.map(u64::from),
             memory_bytes: size(&self.max_memory_bytes),

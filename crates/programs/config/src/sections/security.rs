@@ -1,5 +1,6 @@
 //! `[security]`: which clients must authenticate, and how external identities are mapped.
 
+use security::TenantName;
 use service::AllowedHosts;
 use toml::de::DeValue;
 
@@ -70,7 +71,7 @@ pub struct AllowedStores(pub Vec<String>);
 
 /// A list of ports with the names of their tenants.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PortTenants(pub Vec<(u16, String)>);
+pub struct PortTenants(pub Vec<(u16, TenantName)>);
 
 /// The field of a client certificate that holds the user name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -145,10 +146,10 @@ list_value!(
     PortTenants,
     "a list of ports with tenants such as [\"1884=acme\"]",
     tenant_of_port,
-    |(port, name)| format!("{port}={name}")
+    |(port, name)| format!("{port}={}", name.api_name())
 );
 
-fn tenant_of_port(item: &str) -> Option<(u16, String)> {
+fn tenant_of_port(item: &str) -> Option<(u16, TenantName)> {
     let (port, name) = item.split_once('=')?;
-    Some((port.trim().parse().ok()?, name.trim().to_owned()))
+    Some((port.trim().parse().ok()?, name.trim().into()))
 }

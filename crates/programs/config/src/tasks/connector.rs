@@ -103,7 +103,7 @@ pub(super) fn definition(table: &Connector) -> Result<Definition, ConfigError> {
     Ok(Definition {
         name: keys.name.clone(),
         state_name: keys.name.clone(),
-        tenant: keys.tenant.clone(),
+        tenant: keys.tenant.as_str().into(),
         kind: kind(table, system)?,
         remote,
         dead_letter: dead_letter(table, &keys.dead_letter)?,

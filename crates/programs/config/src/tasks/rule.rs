@@ -8,6 +8,7 @@ use std::fmt::{self, Write as _};
 use std::sync::Arc;
 
 use pipeline::Plan;
+use security::TenantName;
 use service::task::Input;
 use toml::Value;
 
@@ -48,7 +49,7 @@ impl RuleText {
     /// # Errors
     ///
     /// Fails if the text is not TOML, or names another pipeline or tenant.
-    pub fn of_pipeline(name: &str, tenant: &str, text: &str) -> Result<Self, String> {
+    pub fn of_pipeline(name: &str, tenant: &TenantName, text: &str) -> Result<Self, String> {
         let keys = identified::<PipelineConfig>(parse::<PipelineConfig>(text)?, name, tenant)?;
         Ok(Self { public: write::<PipelineConfig>(&keys), ..Self::default() })
     }
@@ -59,13 +60,14 @@ impl RuleText {
     /// # Errors
     ///
     /// Fails if the text is not TOML, or names another tenant.
-    pub fn of_draft(name: &str, tenant: Option<&str>, text: &str) -> Result<Self, String> {
+    pub fn of_draft(name: &str, tenant: Option<&TenantName>, text: &str) -> Result<Self, String> {
         let mut keys = parse::<PipelineConfig>(text)?;
         let name = keys.get("name").and_then(Value::as_str).unwrap_or(name).to_owned();
         if tenant.is_none() {
             keys.remove("tenant");
         }
-        let keys = identified::<PipelineConfig>(keys, &name, tenant.unwrap_or_default())?;
+        let keys =
+            identified::<PipelineConfig>(keys, &name, tenant.unwrap_or(&TenantName::DEFAULT))?;
         Ok(Self { public: write::<PipelineConfig>(&keys), ..Self::default() })
     }
 
@@ -77,7 +79,7 @@ impl RuleText {
     /// Fails if the text is not TOML, names another connector or tenant, or cannot keep a secret.
     pub fn of_connector(
         name: &str,
-        tenant: &str,
+        tenant: &TenantName,
         text: &str,
         stored: Option<&Self>,
     ) -> Result<Self, String> {
@@ -115,9 +117,9 @@ impl RuleText {
     /// # Errors
     ///
     /// Returns the first invalid key.
-    pub fn pipeline(&self, tenant: &str) -> Result<Arc<Plan>, String> {
+    pub fn pipeline(&self, tenant: &TenantName) -> Result<Arc<Plan>, String> {
         let mut table = self.table::<PipelineConfig>()?;
-        tenant.clone_into(&mut table.values.tenant);
+        tenant.api_name().clone_into(&mut table.values.tenant);
         super::plan(&table).map_err(|error| error.message)
     }
 
@@ -130,11 +132,11 @@ impl RuleText {
     #[cfg(feature = "standard")]
     pub fn connector(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         config: &crate::Config,
     ) -> Result<connectors::Definition, String> {
         let mut table = self.table::<ConnectorConfig>()?;
-        tenant.clone_into(&mut table.values.tenant);
+        tenant.api_name().clone_into(&mut table.values.tenant);
         table.values.ca_file.clone_from(&config.security.connector_ca_file);
         self.convert_connector(&table, config).map_err(|error| error.message)
     }
@@ -254,12 +256,12 @@ fn parse<T: TableKeys>(text: &str) -> Result<toml::Table, String> {
 fn identified<T: TableKeys>(
     mut keys: toml::Table,
     name: &str,
-    tenant: &str,
+    tenant: &TenantName,
 ) -> Result<toml::Table, String> {
     let given_name = keys.insert("name".to_owned(), name.into());
     let given_tenant = keys.remove("tenant");
 
-    let given = [("name", given_name, name), ("tenant", given_tenant, tenant)];
+    let given = [("name", given_name, name), ("tenant", given_tenant, tenant.api_name())];
     for (key, value, expected) in given {
         if value.is_some_and(|value| value.as_str() != Some(expected)) {
             return Err(format!("{}.{key}: the request is for the {key} {expected:?}", T::NAME));
@@ -325,9 +327,10 @@ mod tests {
 
     #[test]
     fn connector_hides_its_secrets_and_keeps_them_for_the_same_recipient() {
-        let stored = RuleText::of_connector("c", "", WEBHOOK, None).unwrap();
+        let stored = RuleText::of_connector("c", &TenantName::DEFAULT, WEBHOOK, None).unwrap();
         assert!(!format!("{stored:?}").contains("sesame"), "{stored:?}");
-        let change = |text: &str| RuleText::of_connector("c", "", text, Some(&stored));
+        let change =
+            |text: &str| RuleText::of_connector("c", &TenantName::DEFAULT, text, Some(&stored));
         assert_eq!(change(&stored.public).unwrap().secrets, stored.secrets);
         for (old, new) in [("one.test", "two.test"), ("/***", "/other"), ("https", "http")] {
             assert!(
@@ -340,7 +343,7 @@ mod tests {
     #[test]
     fn definition_cannot_name_another_rule_or_tenant() {
         for text in ["name = 'other'", "tenant = 'other'", "[[pipeline]]\n[[pipeline]]"] {
-            assert!(RuleText::of_pipeline("p", "acme", text).is_err(), "{text}");
+            assert!(RuleText::of_pipeline("p", &"acme".into(), text).is_err(), "{text}");
         }
     }
 }

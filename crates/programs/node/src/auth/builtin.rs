@@ -323,7 +323,7 @@ fn identity_of(user: &User, proof: Option<&Credential>) -> Identity {
         _ => None,
     };
     Identity {
-        tenant: user.tenant.as_str().into(),
+        tenant: user.tenant.clone(),
         scope: proof.and_then(Credential::scope),
         expires_ms,
         credential_digest: proof.and_then(Credential::digest).map(Arc::from),

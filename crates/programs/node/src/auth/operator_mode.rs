@@ -151,9 +151,12 @@ impl TrustedAccounts {
         let trust = self.trust();
         let usable = trust.accounts.values().filter(|account| account.refusal.is_none());
         for account in usable.filter(|account| tenants.broker(&account.tenant).is_none()) {
-            match tenants.create(&account.tenant) {
+            match tenants.create(account.tenant.grant_name()) {
                 Ok(()) => {
-                    tracing::info!("created the tenant {} for {account}", account.tenant);
+                    tracing::info!(
+                        "created the tenant {} for {account}",
+                        account.tenant.grant_name()
+                    );
                     self.imports.on_tenant_created();
                 }
                 Err(TenantError::Open(broker::OpenError::Closed)) => return,

@@ -27,6 +27,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 
+use security::TenantName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -118,7 +119,7 @@ pub enum AdminRequest {
     /// Returns a user name to which mailboxes or agents of a tenant belong, or why that is unknown.
     FindOwner {
         /// The name of the tenant.
-        tenant: String,
+        tenant: TenantName,
         /// The names of the users.
         users: Vec<String>,
     },

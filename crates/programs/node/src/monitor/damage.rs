@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use broker::{LogOwner, TenantBroker, Tenants};
 use broker_api::ShardId;
+use security::TenantName;
 use storage::{Damage, LogId};
 
 use super::{AlarmKind, AlarmSample};
@@ -68,17 +69,13 @@ pub fn shard_tier_fault(stores: &ObjectStorage, tenants: &Tenants) -> Option<Str
 
 /// The owner of a log, with its tenant.
 struct TenantLog {
-    /// Empty for the default tenant.
-    tenant: String,
+    tenant: TenantName,
     owner: LogOwner,
 }
 
 impl fmt::Display for TenantLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.tenant {
-            "" => write!(f, "{}", self.owner),
-            tenant => write!(f, "{} of tenant {tenant}", self.owner),
-        }
+        write!(f, "{}{}", self.owner, self.tenant.mention())
     }
 }
 
@@ -87,10 +84,8 @@ impl TenantLog {
     /// Returns the command that purges the lost records of a stream. The log of a queue has none.
     fn purge_command(&self) -> Option<String> {
         let LogOwner::Stream(name, _) = &self.owner else { return None };
-        let tenant = match &*self.tenant {
-            "" => String::new(),
-            tenant => format!(" --in {}", shell_word(tenant)),
-        };
+        let tenant = self.tenant.named().map(|name| format!(" --in {}", shell_word(name)));
+        let tenant = tenant.unwrap_or_default();
         let name = shell_word(&String::from_utf8_lossy(name));
         Some(format!("`robust-ctl{tenant} stream purge {name} --lost`"))
     }
@@ -110,13 +105,13 @@ fn find_owners(
     logs_of: impl Fn(&TenantBroker) -> Vec<(LogId, LogOwner)>,
 ) -> BTreeMap<LogId, TenantLog> {
     let mut owners = BTreeMap::new();
-    for tenant in std::iter::once("".into()).chain(tenants.names("", usize::MAX)) {
+    for tenant in std::iter::once(TenantName::DEFAULT).chain(tenants.names("", usize::MAX)) {
         let logs = tenants.broker(&tenant).map(|broker| logs_of(&broker));
         for (log, mut owner) in logs.into_iter().flatten() {
             if let LogOwner::Queue(name) = &mut owner {
                 *name = broker::queue_label(name).into_owned().into();
             }
-            owners.insert(log, TenantLog { tenant: String::from(&*tenant), owner });
+            owners.insert(log, TenantLog { tenant: tenant.clone(), owner });
         }
     }
     owners

@@ -4,10 +4,10 @@
 //! A *resource* is a kind of lock or thread, and an *instance* is that of one tenant, worker or shard.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker::SerialWork;
+use security::TenantName;
 use storage::EngineStats;
 
 use super::alarms::{AlarmKind, AlarmSample};
@@ -45,7 +45,7 @@ struct Busiest {
 enum Instance {
     #[default]
     None,
-    Tenant(Arc<str>),
+    Tenant(TenantName),
     Worker(usize),
     Shard(u16),
 }
@@ -86,7 +86,7 @@ impl SerialWorkSampler {
     pub(super) fn sample(
         &mut self,
         now: Instant,
-        tenants: Vec<(Arc<str>, SerialWork)>,
+        tenants: Vec<(TenantName, SerialWork)>,
         shards: &BTreeMap<u16, EngineStats>,
     ) -> AlarmSample {
         let mut interval =
@@ -104,7 +104,7 @@ impl SerialWorkSampler {
         self.alarm_sample()
     }
 
-    fn add_tenants(&mut self, interval: &mut Interval, tenants: Vec<(Arc<str>, SerialWork)>) {
+    fn add_tenants(&mut self, interval: &mut Interval, tenants: Vec<(TenantName, SerialWork)>) {
         // The tenants share the workers, so the commits of all tenants add up on each worker.
         let mut commits = vec![Duration::ZERO];
         for (tenant, work) in tenants {
@@ -149,12 +149,10 @@ impl SerialWorkSampler {
         let share = busiest.time.as_secs_f64() / WINDOW.as_secs_f64();
         let (owner, remedy) = match busiest.instance {
             Instance::None => (String::new(), ""),
-            Instance::Tenant(name) if name.is_empty() => {
+            Instance::Tenant(name) if name.is_default() => {
                 (" of the default tenant".to_owned(), "; divide the clients among tenants")
             }
-            Instance::Tenant(name) => {
-                (format!(" of tenant {name}"), "; divide the clients among tenants")
-            }
+            Instance::Tenant(name) => (name.mention(), "; divide the clients among tenants"),
             Instance::Worker(number) => {
                 (format!(" {number}"), "; divide the messages among streams or partitions")
             }
@@ -177,7 +175,7 @@ mod tests {
 
     const STEP: Duration = Duration::from_secs(2);
 
-    fn tenant(name: &str, held: Duration, commits: &[Duration]) -> (Arc<str>, SerialWork) {
+    fn tenant(name: &str, held: Duration, commits: &[Duration]) -> (TenantName, SerialWork) {
         let lock = LockTimes { held, waited: held / 2, longest_hold: held / 10 };
         (name.into(), SerialWork { lock, commits: commits.to_vec() })
     }

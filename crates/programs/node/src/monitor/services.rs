@@ -1,7 +1,7 @@
 //! The alarms of edge sync, mirrors, pipelines and connectors, over all kernels of a server.
 //!
-//! A *kernel* is the brokers of all tenants on one storage engine, and a *rule* is a pipeline or a
-//! connector. A sample's *load* is 0 without a problem, and `FAULT_LOAD` raises its alarm.
+//! A *rule* is a pipeline or a connector. A sample's *load* is 0 without a problem, and `FAULT_LOAD`
+//! raises its alarm. The glossary in `ARCHITECTURE.md` defines the kernel.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use admin_api::{SiteAlarm, SiteRule, StreamTaskState};
 use mirror::{Hub, Site, SyncAlarms};
+use security::TenantName;
 use service::task::{GapAlarm, TaskAlarm};
 
 use super::{AlarmKind, AlarmSample, Alarms};
@@ -87,12 +88,14 @@ pub(super) fn report_to_hub(kernels: &[WatchedServices], alarms: &Alarms) {
             status
         });
         // A site belongs to the default tenant, so its hub does not see the rules of other tenants.
-        let rules = statuses.filter(|status| status.tenant.is_empty()).map(|status| SiteRule {
-            name: status.name,
-            kind: status.kind,
-            state: status.state,
-            error: status.error,
-        });
+        let rules = statuses
+            .filter(|status| TenantName::from(status.tenant.as_str()).is_default())
+            .map(|status| SiteRule {
+                name: status.name,
+                kind: status.kind,
+                state: status.state,
+                error: status.error,
+            });
 
         let active = alarms.all().into_iter().filter(|alarm| alarm.cleared_ms.is_none());
         let active = active.map(|alarm| SiteAlarm {

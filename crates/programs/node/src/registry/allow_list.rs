@@ -6,6 +6,7 @@
 use admin_api::AllowListEntry;
 use config::SecurityConfig;
 use connectors::{Definition, Kind, Table, Target};
+use security::TenantName;
 use service::AllowedHosts;
 use tokio::sync::watch;
 
@@ -98,11 +99,11 @@ fn entry(key: &str, entry: &str) -> AllowListEntry {
 ///
 /// All tenants share the server's credentials for the store, so each named tenant is confined to its
 /// own subdirectory of such a location.
-fn check_location(allowed: &[String], url: &str, tenant: &str) -> Result<(), InvalidRule> {
-    let directory = match tenant {
-        "" => String::new(),
+fn check_location(allowed: &[String], url: &str, tenant: &TenantName) -> Result<(), InvalidRule> {
+    let directory = match tenant.named() {
+        None => String::new(),
         // The escapes make each name a single, distinct path segment.
-        tenant => format!("/{}", tenant.replace('_', "__").replace('/', "_-")),
+        Some(name) => format!("/{}", name.replace('_', "__").replace('/', "_-")),
     };
     let is_below = |location: &str| {
         let base = location.strip_suffix('/').unwrap_or(location);
@@ -116,11 +117,11 @@ fn check_location(allowed: &[String], url: &str, tenant: &str) -> Result<(), Inv
     let mut reason = format!(
         "connector.url: the location {url} is not allowed; it must be below a URL of {STORES_KEY}"
     );
-    if !tenant.is_empty() {
+    if !tenant.is_default() {
         reason += &format!(", in its directory {directory}");
     }
 
-    // The narrowest entry ends before the tenant's directory, which is empty for the default tenant.
+    // The narrowest entry ends before the tenant's directory.
     let mut prefixes = url.rmatch_indices(&directory).map(|(end, _)| &url[..end]);
     let narrowest = prefixes.find(|prefix| prefix.contains("://") && is_below(prefix));
     // These characters separate the entries of a list.
@@ -165,7 +166,7 @@ mod tests {
 
     /// Returns the entry that is proposed for a location that is not allowed.
     fn proposal(url: &str, tenant: &str) -> Option<String> {
-        let refusal = check_location(&[], url, tenant).unwrap_err();
+        let refusal = check_location(&[], url, &tenant.into()).unwrap_err();
         refusal.missing_entry.map(|missing| missing.entry)
     }
 
@@ -174,10 +175,10 @@ mod tests {
         let allowed = ["s3://lake/".to_owned()];
         for (url, tenant) in [("s3://lake", ""), ("s3://lake/a", ""), ("s3://lake/acme/a", "acme")]
         {
-            assert!(check_location(&allowed, url, tenant).is_ok(), "{url}");
+            assert!(check_location(&allowed, url, &tenant.into()).is_ok(), "{url}");
         }
         for (url, tenant) in [("s3://lakes", ""), ("s3://lake/a", "acme"), ("s3://lake/ab", "a")] {
-            assert!(check_location(&allowed, url, tenant).is_err(), "{url}");
+            assert!(check_location(&allowed, url, &tenant.into()).is_err(), "{url}");
         }
     }
 

@@ -31,7 +31,7 @@ pub fn describe(links: &LeafLinks) -> Vec<admin_api::Link> {
             role: if link.remote.is_some() { "hub" } else { "leaf" }.to_owned(),
             state: if link.is_up() { "up" } else { "connecting" }.to_owned(),
             address: hub.map_or_else(|| link.address.to_string(), |hub| hub.url),
-            tenant: link.tenant.to_string(),
+            tenant: link.tenant.api_name().to_owned(),
             user: link.user.to_string(),
             domain: link.domain.clone(),
             isolated: link.is_isolated,

@@ -13,6 +13,7 @@ use admin_api::StreamTaskState;
 use config::{ManagedSettings, RuleText, SyncConfig};
 use leafnode::LeafLinks;
 use mirror::{HubSettings, Site};
+use security::TenantName;
 use service::{ServiceContext, privileged_identity};
 
 use super::rules::{Compiled, Rule, RuleKey, RuleKind, Rules};
@@ -122,7 +123,7 @@ impl ManagedSite {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let rules = self.rules.all().await;
             let error = names.iter().cloned().find_map(|name| {
-                let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: String::new() };
+                let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: TenantName::DEFAULT };
                 let is_missing = rules.iter().all(|rule| rule.key != key);
                 is_missing.then(|| format!("{key} is missing at the site; save its group again"))
             });
@@ -149,10 +150,9 @@ impl ManagedSite {
             }
         };
 
-        // The pipelines belong to the default tenant, whose name is empty, and run as the user
-        // `hub`.
-        let hub = self.context.caller("", privileged_identity("hub"));
-        let (Some(hub), Some(tenant)) = (hub, self.context.broker("")) else {
+        // The pipelines belong to the default tenant, and run as the user `hub`.
+        let hub = self.context.caller(&TenantName::DEFAULT, privileged_identity("hub"));
+        let (Some(hub), Some(tenant)) = (hub, self.context.broker(&TenantName::DEFAULT)) else {
             return Err("the server is stopping".to_owned());
         };
 
@@ -197,12 +197,12 @@ impl ManagedSite {
         // Each rule that the hub has created is obsolete, unless the settings still have it.
         let mut obsolete = self.rules.all().await;
         obsolete.retain(|rule| {
-            let is_in_default_tenant = rule.key.tenant.is_empty();
+            let is_in_default_tenant = rule.key.tenant.is_default();
             is_in_default_tenant && rule.monitor.status().creator.as_deref() == Some(hub_user)
         });
         let mut changes = Vec::new();
         for (name, text) in managed.pipelines {
-            let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: String::new() };
+            let key = RuleKey { kind: RuleKind::Pipeline, name, tenant: TenantName::DEFAULT };
             let compiled =
                 self.rules.compile(&key, &text).await.map_err(|invalid| invalid.reason)?;
             if let Some(plan) = compiled.plan()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use leafnode::{LeafLinkEvent, LeafLinks};
 use mirror::{Hub, HubSettings, Site, SiteSettings, SourceService};
+use security::TenantName;
 use service::ServiceContext;
 
 use config::{Config, ManagedSettings};
@@ -73,9 +74,8 @@ impl Replication {
 
         // A site is an edge server that synchronizes with a hub. It belongs to the default tenant,
         // so only the kernel that runs that tenant's services (its home) starts it.
-        let default_tenant = "";
         let site = if let Some(of_file) = settings
-            && context.is_home(default_tenant)
+            && context.is_home(&TenantName::DEFAULT)
         {
             Some(start_site(context, config, of_file, message_bytes)?)
         } else {

@@ -15,6 +15,7 @@ use broker::{CallerInfo, StoredRule, TenantBroker};
 use config::{Config, RuleText};
 use model::subject::Subject;
 use pipeline::{Pipeline, Plan};
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::ServiceContext;
 use service::task::{
@@ -65,8 +66,8 @@ pub struct RuleKey {
     pub kind: RuleKind,
     /// The name.
     pub name: String,
-    /// The tenant; empty for the default tenant.
-    pub tenant: String,
+    /// The tenant.
+    pub tenant: TenantName,
 }
 
 /// Omits the tenant. The text is also the key of the stored row.
@@ -218,11 +219,11 @@ impl Rule {
     }
 
     fn invalid(context: &ServiceContext, key: RuleKey, stored: Stored, reason: String) -> Self {
-        tracing::warn!(tenant = key.tenant, "{key} does not run: {reason}");
+        tracing::warn!(tenant = key.tenant.api_name(), "{key} does not run: {reason}");
         let status = StreamTaskStatus {
             name: key.name.clone(),
             kind: key.kind.noun().to_owned(),
-            tenant: key.tenant.clone(),
+            tenant: key.tenant.api_name().to_owned(),
             state: StreamTaskState::Invalid,
             error: Some(reason),
             remote: (key.kind == RuleKind::Connector).then(String::new),
@@ -356,7 +357,7 @@ impl Rules {
             changes: tokio::sync::Mutex::new(()),
         });
 
-        let start = |kind, name: String, tenant: String, compiled| {
+        let start = |kind, name: String, tenant: TenantName, compiled| {
             // In a cluster, a rule runs only on the shard that runs its tenant's services (its
             // home).
             if context.is_home(&tenant) {
@@ -390,8 +391,9 @@ impl Rules {
 
         // The request that deletes a tenant does not reach a data shard, so that shard must look
         // for the remaining rules itself.
-        let is_data_shard =
-            context.broker("").is_some_and(|broker| broker.home() != broker_api::ShardId::META);
+        let is_data_shard = context
+            .broker(&TenantName::DEFAULT)
+            .is_some_and(|broker| broker.home() != broker_api::ShardId::META);
         if is_data_shard {
             context.spawn(Self::watch_orphans(Arc::downgrade(&rules)));
         }
@@ -458,10 +460,10 @@ impl Rules {
             };
             let kind = row.kind;
             let name = row.name.clone();
-            let key = RuleKey { kind, name, tenant: tenant.tenant().to_string() };
+            let key = RuleKey { kind, name, tenant: tenant.tenant().clone() };
             if self.lock().contains_key(&key) {
                 tracing::warn!(
-                    tenant = key.tenant,
+                    tenant = key.tenant.api_name(),
                     "the configuration file replaces the stored {key}"
                 );
                 continue;
@@ -485,7 +487,7 @@ impl Rules {
             self.lock().keys().map(|key| (key.tenant.clone(), key.to_string())).collect();
         for tenant in self.context.tenants() {
             if let Some(broker) = self.context.broker(&tenant) {
-                broker.retain_captures(|rule| names.contains(&(tenant.to_string(), rule.into())));
+                broker.retain_captures(|rule| names.contains(&(tenant.clone(), rule.into())));
             }
         }
         self.is_loaded.send_replace(true);
@@ -500,7 +502,7 @@ impl Rules {
         compiled: Result<Compiled, InvalidRule>,
     ) -> Arc<Rule> {
         let Row { kind, name, user, creator, .. } = row.clone();
-        let key = RuleKey { kind, name, tenant: tenant.tenant().to_string() };
+        let key = RuleKey { kind, name, tenant: tenant.tenant().clone() };
         let stored = Stored { row, text, tenant: Arc::downgrade(tenant) };
 
         // The allow list can have changed since the definition was compiled.
@@ -566,9 +568,8 @@ impl Rules {
     pub(crate) fn alarms(&self) -> Vec<(TaskAlarm, String)> {
         let mut raised = Vec::new();
         for (key, rule) in self.lock().iter() {
-            let separator = if key.tenant.is_empty() { "" } else { " of tenant " };
             for alarm in rule.monitor.alarms() {
-                let mut name = format!("{key}{separator}{}", key.tenant);
+                let mut name = format!("{key}{}", key.tenant.mention());
                 // The readers of an alarm need no permission for the records, so it quotes none.
                 let can_name_groups = rule.plan().is_some_and(|plan| !plan.groups_by_content());
                 if alarm == TaskAlarm::Silence && can_name_groups {
@@ -749,7 +750,7 @@ fn is_file_rule_for(rule: &Rule, key: &RuleKey) -> bool {
     rule.stored.is_none()
         && rule.key.kind == key.kind
         && rule.key.name == key.name
-        && (key.tenant.is_empty() || rule.key.tenant == key.tenant)
+        && (key.tenant.is_default() || rule.key.tenant == key.tenant)
 }
 
 /// Checks a new or changed rule against its `old` version and the `others` of all tenants.
@@ -803,7 +804,7 @@ fn check_pipeline_text(
     text: &RuleText,
     others: &[Arc<Rule>],
 ) -> Result<(), RuleError> {
-    if key.tenant.is_empty() || key.kind != RuleKind::Pipeline {
+    if key.tenant.is_default() || key.kind != RuleKind::Pipeline {
         return Ok(());
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use security::TenantName;
 use service::{Service, ServiceContext};
 
 use super::ServerState;
@@ -28,16 +29,16 @@ fn start_rules(
 }
 
 /// Returns `true` if a pipeline or a connector of the configuration works for a tenant.
-pub fn is_configured_for(config: &Config, tenant: &str) -> bool {
+pub fn is_configured_for(config: &Config, tenant: &TenantName) -> bool {
     let plans = config::pipeline_plans(config).unwrap_or_default();
     #[cfg(feature = "standard")]
     {
         let connectors = config::connector_definitions(config).unwrap_or_default();
-        if connectors.iter().any(|connector| connector.tenant == tenant) {
+        if connectors.iter().any(|connector| connector.tenant == *tenant) {
             return true;
         }
     }
-    plans.iter().any(|plan| plan.definition().tenant == tenant)
+    plans.iter().any(|plan| plan.definition().tenant == *tenant)
 }
 
 /// The running services.

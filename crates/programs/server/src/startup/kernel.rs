@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use broker::{DefaultStream, KernelSlot, OptionsFactory, Protocols, TenantOptions, Tenants};
 use broker_api::{Seed, ShardId, StreamDeclaration};
 use driver::{InjectConnection, LocalClients, Settings, read_clocks};
+use security::TenantName;
 use service::{ServiceContext, ServiceRegistry};
 use storage::Engine;
 use tokio::runtime::Handle;
@@ -270,7 +271,7 @@ fn options(
             client_history,
             shared_subscriptions,
             retained,
-            tenant: Arc::default(),
+            tenant: TenantName::DEFAULT,
             budget: budget.clone(),
             read_memory: read_memory.clone(),
             now: read_clocks(),

@@ -10,6 +10,7 @@ use broker::{DefaultStream, KernelSlot, OptionsFactory, Protocols, TenantOptions
 use broker_api::{Durability, Node, Protocol};
 use driver::{ConnectionLimits, Driver, Listener, ListenerInfo, LocalClients, Settings};
 use model::budget::MemoryBudget;
+use security::TenantName;
 use storage_journal::sim::SimFs;
 use storage_journal::{JournalEngine, Options};
 
@@ -120,7 +121,7 @@ fn options(settings: Settings) -> OptionsFactory {
         client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: Default::default(),
-        tenant: Arc::default(),
+        tenant: TenantName::DEFAULT,
         budget: settings.budget.clone(),
         read_memory: Arc::default(),
         now: driver::read_clocks(),

@@ -137,8 +137,7 @@ fn request_has_no_effect_when_its_subject_is_denied() {
 
 #[test]
 fn request_fails_when_the_tenant_has_no_jetstream() {
-    let mut js =
-        Client::with_node(|node| node.stream_limits.disabled_tenants.push("acme".to_owned()));
+    let mut js = Client::with_node(|node| node.stream_limits.disabled_tenants.push("acme".into()));
     js.server.create_tenant("acme");
     js.server.put_user("acme", "ada", &["allow all stream **"]);
     js.nats = testkit::NatsClient::log_in(&js.server, "ada");

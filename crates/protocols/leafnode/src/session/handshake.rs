@@ -364,7 +364,7 @@ impl LeafLinkSession {
 
         let link = Arc::new(LeafLink {
             conn: self.peer.conn,
-            tenant: opened.tenant.as_str().into(),
+            tenant: opened.tenant.clone(),
             user: opened.user.as_str().into(),
             name: std::mem::take(&mut self.details.name),
             domain: Some(std::mem::take(&mut self.details.domain))

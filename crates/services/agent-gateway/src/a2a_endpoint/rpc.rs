@@ -3,6 +3,7 @@
 use admin_api::RawJson;
 use axum::http::HeaderMap;
 use mq9::ErrorKind;
+use security::TenantName;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -191,12 +192,12 @@ impl Request {
     pub(super) fn params<T: DeserializeOwned>(&self) -> Result<T> {
         #[derive(Deserialize)]
         struct Scope {
-            tenant: Option<String>,
+            tenant: Option<TenantName>,
         }
         let params = if self.params.is_null() { "{}" } else { self.params.get() };
         let malformed = |error| invalid(format!("invalid params: {error}"));
         let Scope { tenant } = serde_json::from_str(params).map_err(malformed)?;
-        if tenant.is_some_and(|tenant| !tenant.is_empty()) {
+        if tenant.is_some_and(|tenant| !tenant.is_default()) {
             return Err(invalid("select a tenant with the HTTP header Tenant"));
         }
         serde_json::from_str(params).map_err(malformed)

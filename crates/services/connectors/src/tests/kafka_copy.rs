@@ -8,6 +8,7 @@ use kafka_codec::messages::JoinGroupRequest;
 use kafka_codec::messages::join_group_request::JoinGroupRequestProtocol;
 use kafka_codec::wire::Writer;
 use kafka_codec::{ApiKey, ErrorCode, Message as _, RequestHeader};
+use security::TenantName;
 use service::task::TaskError;
 use testkit::{Connection, advance, block_on, jump};
 
@@ -220,7 +221,7 @@ fn forced_promotion_changes_all_topics_or_none() {
     cluster.state().failure = Some((ApiKey::Metadata, ErrorCode::UnknownServerError));
 
     let ada = local.server.put_user("", "ada", &["allow all stream **", "deny alter stream z"]);
-    let restricted = local.server.context().connect("", ada).unwrap();
+    let restricted = local.server.context().connect(&TenantName::DEFAULT, ada).unwrap();
     assert!(block_on(copies.force_promote(&restricted)).is_err());
     assert!(is_copy(&local));
 

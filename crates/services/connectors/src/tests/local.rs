@@ -11,6 +11,7 @@ use broker_api::{
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Header, Record};
 use model::subject::Subject;
+use security::TenantName;
 use service::task::{Creator, Input, InputRecord, Start, SubjectTemplate, start_replay};
 use service::{LocalClient, calls};
 use testkit::{Options, TestServer, block_on, run_until_idle, wait_for};
@@ -66,7 +67,7 @@ pub(super) fn definition(scheme: &str, kind: Kind) -> Definition {
     Definition {
         name: "c".to_owned(),
         state_name: "c-1".to_owned(),
-        tenant: String::new(),
+        tenant: TenantName::DEFAULT,
         kind,
         remote: Remote {
             scheme: scheme.to_owned(),
@@ -149,7 +150,7 @@ impl Local {
     }
 
     pub(super) fn memory(&self) -> Arc<model::budget::MemoryAccount> {
-        self.server.context().broker("").unwrap().memory_account().clone()
+        self.server.context().broker(&TenantName::DEFAULT).unwrap().memory_account().clone()
     }
 
     /// Returns the bytes that are charged for services.
@@ -237,9 +238,10 @@ impl Local {
     /// Starts a connector that a user with these grants has created.
     pub(super) fn start_as(&self, grants: &[&str], definition: Definition) -> Arc<Connector> {
         let context = self.server.context();
-        let caller = context.caller("", self.server.put_user("", "ada", grants)).unwrap();
+        let caller =
+            context.caller(&TenantName::DEFAULT, self.server.put_user("", "ada", grants)).unwrap();
         let creator = Creator::restore(
-            &context.broker("").unwrap(),
+            &context.broker(&TenantName::DEFAULT).unwrap(),
             caller.encode(),
             definition.destinations(),
         );

@@ -4,7 +4,6 @@
 //! An upload is a source of a buffer, the stream whose records an edge site sends to its hub.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use broker_api::{
     ConsumerStart, NewRecord, PartitionRef, StreamOptions, StreamRef, StreamSource, StreamWrite,
@@ -14,6 +13,7 @@ use model::filter::Filter;
 use model::record::{Address, Exchange};
 use model::subject::Subject;
 use model::transform::SubjectTransform;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::{CopyPosition, Missed, Span};
 use service::{LocalClient, now_ms};
@@ -37,7 +37,7 @@ pub(super) struct Plan {
     pub(super) source: StreamSource,
     pub(super) target_name: Bytes,
     pub(super) serves_origin: bool,
-    pub(super) tenant: Arc<str>,
+    pub(super) tenant: TenantName,
     pub(super) target: PartitionRef,
     target_id: [u8; 16],
     pub(super) is_mirror: bool,
@@ -54,7 +54,7 @@ fn id_of(target: [u8; 16], source: &StreamSource) -> u128 {
 impl Plan {
     /// Returns the plans of the stream with this name, id and options.
     pub(super) fn of_stream(
-        tenant: &Arc<str>,
+        tenant: &TenantName,
         name: &Bytes,
         id: [u8; 16],
         options: &StreamOptions,

@@ -10,6 +10,7 @@ use std::time::Duration;
 use broker_api::{PartitionRef, RequestError, StreamRef};
 use futures_util::future::BoxFuture;
 use model::filter::Filter;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::{
     Commit, CopyPosition, CopyTask, copy, default_partition, encode_position, log_lost_position,
@@ -115,7 +116,7 @@ pub(super) async fn download(
         capture_replies,
         on_progress,
     };
-    copy(&mut task, context.memory("")).await
+    copy(&mut task, context.memory(&TenantName::DEFAULT)).await
 }
 
 /// Returns all losses of the download of a filter.

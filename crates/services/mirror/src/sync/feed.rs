@@ -14,6 +14,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::Record;
 use model::subject::Subject;
+use security::TenantName;
 use service::task::{CopyPosition, Gaps, History, RemovalRules, SeenOffsets, count_removals};
 use service::{LocalClient, ServiceContext, calls, ranges};
 
@@ -67,7 +68,7 @@ impl Feed {
         mut self,
         selections: &Arc<Selections>,
         context: &ServiceContext,
-        tenant: &str,
+        tenant: &TenantName,
     ) -> Result<Self, CopyError> {
         if self.is_selected_whole {
             return Ok(self);

@@ -14,6 +14,7 @@ use broker_api::SYNC_SERVICE;
 use bytes::Bytes;
 use model::record::Record;
 use model::subject::Subject;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::{default_partition, encode_position};
 use service::{LocalClient, ServiceContext, matches_glob};
@@ -94,8 +95,9 @@ impl HubSettings {
     }
 
     async fn open(context: &ServiceContext) -> Result<(LocalClient, Stored<Self>), CopyError> {
-        let client =
-            context.connect_privileged("", SYNC_SERVICE).ok_or(CopyError::TargetDeleted)?;
+        let client = context
+            .connect_privileged(&TenantName::DEFAULT, SYNC_SERVICE)
+            .ok_or(CopyError::TargetDeleted)?;
         let stored = Stored::read(&client, default_partition(), "sync/settings".into()).await?;
         Ok((client, stored))
     }

@@ -26,7 +26,7 @@ use model::filter::Filter;
 use model::log_throttle::LogThrottle;
 use model::record::Record;
 use model::subject::Subject;
-use security::{Action, Denial, ResourceKind};
+use security::{Action, Denial, ResourceKind, TenantName};
 use serde::{Deserialize, Serialize};
 use service::task::{History, default_partition, is_recent};
 use service::{Caller, LocalClient, MemoryCharge, Service, ServiceContext, calls, now_ms};
@@ -211,7 +211,7 @@ struct Directory {
 }
 
 impl Directory {
-    fn new(context: &ServiceContext, tenant: &str) -> Arc<Self> {
+    fn new(context: &ServiceContext, tenant: &TenantName) -> Arc<Self> {
         Arc::new(Self {
             replies: Replies::new(context, tenant, "sync/hub-replies", None),
             selections: Arc::default(),
@@ -248,7 +248,7 @@ pub struct Hub {
     context: ServiceContext,
     /// The size of the largest frame that this server can send or receive.
     frame_bytes: usize,
-    directories: Mutex<BTreeMap<Arc<str>, LoadedDirectory>>,
+    directories: Mutex<BTreeMap<TenantName, LoadedDirectory>>,
     /// The site of each attached link, by the `operation` of the link's calls.
     attached: Mutex<BTreeMap<Bytes, (Arc<Directory>, String)>>,
     /// The time after which an offline site raises an alarm.
@@ -259,7 +259,7 @@ pub struct Hub {
 
 /// One request's access to a tenant.
 struct Tenant {
-    name: Arc<str>,
+    name: TenantName,
     client: LocalClient,
     directory: Arc<Directory>,
 }
@@ -287,7 +287,7 @@ impl Hub {
     /// # Errors
     ///
     /// Fails if the stored list cannot be read.
-    pub async fn sites(&self, tenant: &Arc<str>) -> Result<Vec<admin_api::Site>, CopyError> {
+    pub async fn sites(&self, tenant: &TenantName) -> Result<Vec<admin_api::Site>, CopyError> {
         let Tenant { directory, client, .. } = self.open(tenant).await?;
         directory.measure(&client, 0).await;
 
@@ -302,7 +302,7 @@ impl Hub {
     /// Returns the sites of the tenants whose lists are in memory, each with its tenant. The list of
     /// a tenant is loaded when it is requested, or when one of its sites connects. The rules and the
     /// alarms of the sites are left out.
-    pub fn loaded_sites(&self) -> Vec<(Arc<str>, admin_api::Site)> {
+    pub fn loaded_sites(&self) -> Vec<(TenantName, admin_api::Site)> {
         let mut all = Vec::new();
         for (tenant, (_, directory)) in lock(&self.directories).iter() {
             all.extend(lock(&directory.sites).iter().map(|site| (tenant.clone(), describe(site))));
@@ -315,8 +315,9 @@ impl Hub {
         let mut alarms = SyncAlarms::default();
         for (tenant, (_, directory)) in lock(&self.directories).iter() {
             for (site, listed) in lock(&directory.sites).iter() {
-                let name =
-                    || if tenant.is_empty() { site.clone() } else { format!("{tenant}/{site}") };
+                let name = || {
+                    tenant.named().map_or_else(|| site.clone(), |tenant| format!("{tenant}/{site}"))
+                };
                 if is_recent(listed.dropped_at) || listed.summary.report.unreported > 0 {
                     alarms.dropping.push(name());
                 }
@@ -345,7 +346,7 @@ impl Hub {
     /// # Errors
     ///
     /// Fails if the site does not exist or is online, or if the change cannot be stored.
-    pub async fn remove(&self, tenant: &Arc<str>, site: &str) -> Result<(), RemoveError> {
+    pub async fn remove(&self, tenant: &TenantName, site: &str) -> Result<(), RemoveError> {
         let tenant = self.open(tenant).await?;
         match lock(&tenant.directory.sites).get(site).map(|listed| listed.links) {
             None => return Err(RemoveError::NotFound),
@@ -362,7 +363,7 @@ impl Hub {
     }
 
     /// Connects to a tenant, and loads its directory if necessary.
-    async fn open(&self, name: &Arc<str>) -> Result<Tenant, CopyError> {
+    async fn open(&self, name: &TenantName) -> Result<Tenant, CopyError> {
         let Some(client) = self.context.connect_privileged(name, SYNC_SERVICE) else {
             lock(&self.directories).remove(name);
             return Err(CopyError::TargetDeleted);

@@ -13,7 +13,7 @@
 
 mod token;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 
 use broker_api::{
     AckLevel, Notice, Publish, Request, RequestError, SYNC_SERVICE, SessionRequest, Subscribe,
@@ -22,6 +22,7 @@ use model::filter::Filter;
 use model::generated_names::is_generated_queue;
 use model::log_throttle::LogThrottle;
 use model::record::{Address, Exchange, Record};
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::default_partition;
 use service::{LocalClient, LocalEvent, ServiceContext, now_ms};
@@ -98,7 +99,7 @@ pub(super) struct Dropped {
 #[derive(Debug)]
 pub(super) struct Replies {
     context: ServiceContext,
-    tenant: Arc<str>,
+    tenant: TenantName,
     /// The key of the bookmark. A server can be a site and a hub at once.
     bookmark: &'static str,
     /// The subjects to which a site publishes replies. A hub has no list, because it publishes them
@@ -114,13 +115,13 @@ pub(super) struct Replies {
 impl Replies {
     pub(super) fn new(
         context: &ServiceContext,
-        tenant: &str,
+        tenant: &TenantName,
         bookmark: &'static str,
         allowed: Option<Vec<Filter>>,
     ) -> Self {
         Self {
             context: context.clone(),
-            tenant: tenant.into(),
+            tenant: tenant.clone(),
             bookmark,
             allowed,
             usage: watch::Sender::default(),

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use broker_api::{PartitionRef, RequestError, SYNC_SERVICE, StreamRef};
 use model::filter::Filter;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::{History, default_partition};
 use service::{LocalClient, MemoryCharge, ServiceContext, calls, ranges};
@@ -98,7 +99,7 @@ impl Selections {
     pub(super) fn add(
         self: &Arc<Self>,
         context: &ServiceContext,
-        tenant: &str,
+        tenant: &TenantName,
         key: PartitionKey,
         filter: &Filter,
         mut selection: Selection,

@@ -19,6 +19,7 @@ use broker_api::{
 use futures_util::FutureExt;
 use model::filter::Filter;
 use model::record::Record;
+use security::TenantName;
 use serde_json::Value;
 use service::task::{default_partition, is_recent};
 use service::{LocalClient, ServiceContext};
@@ -162,8 +163,12 @@ impl Site {
         settings: SiteSettings,
         message_bytes: usize,
     ) -> Result<Arc<Self>, CopyError> {
-        let replies =
-            Replies::new(context, "", "sync/site-replies", Some(settings.replies.clone()));
+        let replies = Replies::new(
+            context,
+            &TenantName::DEFAULT,
+            "sync/site-replies",
+            Some(settings.replies.clone()),
+        );
         let site = Arc::new(Self {
             name: settings.name.clone(),
             link: watch::Sender::new(LeafLinkState::default()),

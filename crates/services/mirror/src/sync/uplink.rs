@@ -9,6 +9,7 @@ use bytes::Bytes;
 use model::filter::Filter;
 use model::record::{Address, Exchange, Record};
 use model::subject::Subject;
+use security::TenantName;
 use service::{LocalClient, LocalEvent, ServiceContext};
 use tokio::sync::watch;
 
@@ -51,8 +52,9 @@ impl Uplink {
         ids: Arc<AtomicU64>,
         replies: Arc<Replies>,
     ) -> Result<Self, CopyError> {
-        let client =
-            context.connect_privileged("", SYNC_SERVICE).ok_or(CopyError::TargetDeleted)?;
+        let client = context
+            .connect_privileged(&TenantName::DEFAULT, SYNC_SERVICE)
+            .ok_or(CopyError::TargetDeleted)?;
         Ok(Self { client, site: site.to_owned(), process, frame_bytes, link, ids, replies })
     }
 

@@ -23,6 +23,7 @@ use broker_api::{
 };
 use model::filter::{Filter, WildcardScope};
 use model::log_throttle::LogThrottle;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::{BATCH_BYTES_MAX, Commit, CopyPosition, CopyTask, History, copy};
 use service::{Backoff, ServiceContext, calls, now_ms};
@@ -381,8 +382,7 @@ impl Uploader {
             self.uplink.send(self.uplink.encode(Operation::Attach {}, [])).await?;
         }
 
-        let default_tenant = "";
-        let memory = self.context.memory(default_tenant);
+        let memory = self.context.memory(&TenantName::DEFAULT);
         let mut task = UploadTask { uploader: self, session };
         copy(&mut task, memory).await
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use broker_api::{FIND_MIRROR, Request, SOURCES_SERVICE, ServiceCall, StreamRef, StreamRequest};
 use mirror::SourceTotals;
 use model::record::{Header, Record};
+use security::TenantName;
 use serde_json::Value;
 use service::Service;
 use testkit::{NatsClient, SubmitError, block_on, jump, unix_ms};
@@ -362,7 +363,10 @@ fn service_names_only_a_direct_mirror_of_the_tenant_and_obeys_denies() {
     let foreign = r#"{"name":"F","mirror":{"name":"Q"},"mirror_direct":true}"#;
     NatsClient::log_in(&server.node, "eve").request("$JS.API.STREAM.CREATE.F", foreign);
     let find = |origin, grant| {
-        let caller = server.node.context().caller("", server.node.put_user("", "ada", &[grant]));
+        let caller = server
+            .node
+            .context()
+            .caller(&TenantName::DEFAULT, server.node.put_user("", "ada", &[grant]));
         let call = ServiceCall {
             service: SOURCES_SERVICE.into(),
             operation: FIND_MIRROR.into(),

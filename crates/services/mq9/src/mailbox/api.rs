@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use admin_api::MailboxPriority as Priority;
 use broker_api::log_client;
-use security::{Action, Decision, Denial, ResourceKind};
+use security::{Action, Decision, Denial, ResourceKind, TenantName};
 use service::{Caller, ServiceContext, now_ms};
 use tokio::sync::futures::OwnedNotified;
 use tokio::time::Instant;
@@ -198,7 +198,7 @@ impl Mailboxes {
     /// Loads the mailboxes of a tenant and starts their maintenance.
     pub(crate) async fn open(
         context: &ServiceContext,
-        tenant: &str,
+        tenant: &TenantName,
         limits: Limits,
         metrics: Arc<Metrics>,
     ) -> Result<Self> {

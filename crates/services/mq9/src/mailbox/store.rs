@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use model::budget::MemoryAccount;
 use model::log_throttle::LogThrottle;
-use security::{Action, Denial, ResourceKind};
+use security::{Action, Denial, ResourceKind, TenantName};
 use service::{Caller, LocalClient, MemoryCharge, ServiceContext, now_ms};
 use tokio::sync::{Notify, OnceCell, watch};
 
@@ -75,7 +75,7 @@ impl Store {
     /// Loads the mailboxes of a tenant. It creates no stream for a tenant that has no records.
     pub(super) async fn open(
         context: &ServiceContext,
-        tenant: &str,
+        tenant: &TenantName,
         limits: Limits,
         metrics: Arc<Metrics>,
     ) -> Result<Self> {

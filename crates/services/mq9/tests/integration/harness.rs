@@ -11,7 +11,7 @@ use broker_api::StreamRef;
 use mq9::agents::{AgentOptions, OpenedSecret, SecretCipher};
 use mq9::mailbox::{Limits, Metrics};
 use mq9::{Mq9, Tenant};
-use security::Identity;
+use security::{Identity, TenantName};
 pub use serde_json::{Value, json};
 use service::Caller;
 use testkit::{NatsClient, SubmitError, TestServer};
@@ -233,17 +233,20 @@ impl Node {
 
     /// Returns the typed API, which the HTTP endpoints use.
     pub fn tenant(&self) -> Tenant {
-        block_on(self.service.tenant("")).unwrap()
+        block_on(self.service.tenant(&TenantName::DEFAULT)).unwrap()
     }
 
     pub fn caller(&self, user: &str) -> Caller {
-        self.server.context().caller("", Identity::builtin(user)).unwrap()
+        self.server.context().caller(&TenantName::DEFAULT, Identity::builtin(user)).unwrap()
     }
 
     /// Returns a caller whose token is limited to some roles.
     pub fn scoped_caller(&self, user: &str, roles: &[&str]) -> Caller {
         let scope = Some(roles.iter().map(|role| (*role).to_owned()).collect());
-        self.server.context().caller("", Identity { scope, ..Identity::builtin(user) }).unwrap()
+        self.server
+            .context()
+            .caller(&TenantName::DEFAULT, Identity { scope, ..Identity::builtin(user) })
+            .unwrap()
     }
 
     pub fn metric(&self, select: fn(&Metrics) -> &AtomicU64) -> u64 {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use broker_api::{GetRecords, RecordBound, RecordSelector, Request, StreamRef, StreamRequest};
 use model::budget::MemoryClass;
 use model::filter::{Filter, WildcardScope};
+use security::TenantName;
 
 use crate::harness::*;
 
@@ -285,7 +286,9 @@ fn deleted_tenant_frees_its_mailboxes() {
 #[test]
 fn user_is_an_owner_while_it_has_a_mailbox_or_an_agent() {
     let node = Node::start();
-    let owner = || block_on(node.service.find_owner("", vec!["eve".into(), "root".into()]));
+    let owner = || {
+        block_on(node.service.find_owner(&TenantName::DEFAULT, vec!["eve".into(), "root".into()]))
+    };
 
     for [first, second] in [
         ["API.AGENT.DEREGISTER.a", "MAILBOX.REMOVE.agent.a"],

@@ -11,7 +11,7 @@ use broker_api::{AccessRequest, Request, StreamRef};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
-use security::{Action, Denial, Identity, ResourceKind};
+use security::{Action, Denial, Identity, ResourceKind, TenantName};
 
 use crate::task::{SubjectTemplate, TaskError};
 use crate::{Caller, LocalClient, ServiceContext};
@@ -105,7 +105,7 @@ impl Creator {
     }
 
     /// Returns `false` once the tenant of the task is deleted.
-    pub(crate) fn has_tenant(&self, context: &ServiceContext, tenant: &str) -> bool {
+    pub(crate) fn has_tenant(&self, context: &ServiceContext, tenant: &TenantName) -> bool {
         context.broker(tenant).is_some_and(|broker| Arc::as_ptr(&broker) == self.tenant.as_ptr())
     }
 
@@ -113,17 +113,17 @@ impl Creator {
     pub(crate) async fn connect(
         &self,
         context: &ServiceContext,
-        tenant: &str,
+        tenant: &TenantName,
     ) -> Result<LocalClient, TaskError> {
         let client = context.connect_as(Identity::clone(&self.identity));
         let client = client.ok_or_else(|| self.failed("is deleted, disabled or banned"))?;
 
-        if !tenant.is_empty() {
-            let select = AccessRequest::SelectTenant(Bytes::copy_from_slice(tenant.as_bytes()));
+        if let Some(name) = tenant.named() {
+            let select = AccessRequest::SelectTenant(Bytes::copy_from_slice(name.as_bytes()));
             // The comparison below also covers a user who now belongs to another tenant.
             let _ = client.request(Request::Access(select)).await;
         }
-        if *Caller::of(&client).tenant != *tenant || !self.has_tenant(context, tenant) {
+        if Caller::of(&client).tenant != *tenant || !self.has_tenant(context, tenant) {
             return Err(self.failed("cannot use the tenant"));
         }
 
@@ -134,7 +134,7 @@ impl Creator {
     }
 
     /// Completes when [`Self::connect`] would fail.
-    pub(crate) async fn revoked(&self, context: &ServiceContext, tenant: &str) -> TaskError {
+    pub(crate) async fn revoked(&self, context: &ServiceContext, tenant: &TenantName) -> TaskError {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if let Err(error) = self.connect(context, tenant).await {

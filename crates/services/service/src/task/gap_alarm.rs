@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use security::TenantName;
 use tokio::time::Instant;
 
 /// The time for which an event keeps its alarm raised.
@@ -39,9 +40,8 @@ pub struct GapAlarm(Mutex<VecDeque<(String, Instant)>>);
 
 impl GapAlarm {
     /// Raises the alarm for a copier of a tenant.
-    pub fn raise(&self, tenant: &str, copier: impl Display) {
-        let separator = if tenant.is_empty() { "" } else { " of tenant " };
-        let name = format!("{copier}{separator}{tenant}");
+    pub fn raise(&self, tenant: &TenantName, copier: impl Display) {
+        let name = format!("{copier}{}", tenant.mention());
         let mut reports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         reports.retain(|(other, _)| *other != name);
         reports.push_front((name, Instant::now()));

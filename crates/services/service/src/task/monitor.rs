@@ -12,6 +12,7 @@ use broker_api::{Call, DEFAULT_STREAM, GetRecords, RecordBound, RecordSelector, 
 use bytes::Bytes;
 use model::filter::Filter;
 use model::log_throttle::LogThrottle;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};
@@ -112,6 +113,7 @@ struct Observed {
 #[derive(Debug)]
 pub struct TaskMonitor {
     context: ServiceContext,
+    tenant: TenantName,
     label: String,
     default_dead_letter_subject: String,
     observed: Mutex<Observed>,
@@ -140,8 +142,10 @@ impl TaskMonitor {
         state_name: &str,
         creator: Option<Creator>,
     ) -> Arc<Self> {
+        let tenant = TenantName::from(status.tenant.as_str());
         Arc::new(Self {
-            context: context.for_tenant(&status.tenant),
+            context: context.for_tenant(&tenant),
+            tenant,
             label: format!("{noun} {}", status.name),
             default_dead_letter_subject: default_dead_letter_subject(noun, &status.name),
             observed: Mutex::new(Observed {
@@ -433,9 +437,8 @@ impl TaskMonitor {
     }
 
     fn count_gaps(&self, gaps: u64) {
-        let status = &mut self.lock().status;
-        status.gaps += gaps;
-        self.context.gap_alarm().raise(&status.tenant, &self.label);
+        self.lock().status.gaps += gaps;
+        self.context.gap_alarm().raise(&self.tenant, &self.label);
     }
 
     /// Logs that the task reads an origin again, because that was restored or created again.
@@ -504,8 +507,8 @@ impl TaskMonitor {
     ///
     /// Fails if the tenant does not exist.
     pub fn connect_system(&self) -> Result<Arc<LocalClient>, TaskError> {
-        let tenant = self.lock().status.tenant.clone();
-        let client = self.context.connect_for_rules(&tenant, &self.label.replace(' ', "-"));
+        let tenant = &self.tenant;
+        let client = self.context.connect_for_rules(tenant, &self.label.replace(' ', "-"));
         client
             .map(Arc::new)
             .ok_or_else(|| TaskError(format!("tenant {tenant:?} not found; create it")))
@@ -518,8 +521,7 @@ impl TaskMonitor {
     /// Fails if the tenant does not exist, or if the creator of the task has lost a permission.
     pub async fn connect(&self) -> Result<Arc<LocalClient>, TaskError> {
         let Some(creator) = &self.creator else { return self.connect_system() };
-        let tenant = self.lock().status.tenant.clone();
-        creator.connect(&self.context, &tenant).await.map(Arc::new)
+        creator.connect(&self.context, &self.tenant).await.map(Arc::new)
     }
 
     /// Checks that the client of an attempt can still read its whole input.
@@ -606,7 +608,7 @@ impl TaskMonitor {
     /// Applies the capture again, because its tenant can have been created since.
     pub fn renew_capture(&self) {
         let observed = self.lock();
-        if let Some(broker) = self.context.broker(&observed.status.tenant) {
+        if let Some(broker) = self.context.broker(&self.tenant) {
             broker.set_capture(&self.label, observed.capture.clone());
         }
     }
@@ -668,18 +670,17 @@ impl TaskMonitor {
             let before = self.status();
             let began = Instant::now();
             // An attempt ends without an error when the task is paused or resumed.
-            let Err(error) = self.run_attempt(&before.tenant, definition_hash, &attempt).await
-            else {
+            let Err(error) = self.run_attempt(&self.tenant, definition_hash, &attempt).await else {
                 continue;
             };
 
-            if self.context.broker(&before.tenant).is_none() {
+            if self.context.broker(&self.tenant).is_none() {
                 // Drop the cursor with its client, because the data of a deleted tenant is removed
                 // only when it has no client left.
                 self.lock().cursor = None;
             }
             if let Some(creator) = &self.creator
-                && !creator.has_tenant(&self.context, &before.tenant)
+                && !creator.has_tenant(&self.context, &self.tenant)
             {
                 self.stop();
                 return;
@@ -700,7 +701,7 @@ impl TaskMonitor {
     }
 
     /// Waits until a tenant is deleted. A paused task sends no request that could fail because of it.
-    async fn wait_for_deletion(&self, tenant: &str) -> TaskError {
+    async fn wait_for_deletion(&self, tenant: &TenantName) -> TaskError {
         while self.context.broker(tenant).is_some() {
             tokio::time::sleep(TENANT_INTERVAL).await;
         }
@@ -710,7 +711,7 @@ impl TaskMonitor {
     /// Runs until a failure, or until the pause flag changes.
     async fn run_attempt<F>(
         &self,
-        tenant: &str,
+        tenant: &TenantName,
         definition_hash: u64,
         attempt: &(impl Fn(Arc<LocalClient>, bool) -> F + Sync),
     ) -> Result<(), TaskError>

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use catalog::row;
-use security::Identity;
+use security::{Identity, TenantName};
 use storage::Op;
 
 use crate::context::tables::table;
@@ -68,8 +68,8 @@ pub struct AuditEvent {
     pub count: u64,
     /// The kind.
     pub kind: AuditKind,
-    /// The tenant, or empty for the default tenant and for the server as a whole.
-    pub tenant: String,
+    /// The tenant. An event of the server as a whole belongs to the default tenant.
+    pub tenant: TenantName,
     /// The id that tells the tenant from others that have had its name. The audit log sets it.
     pub tenant_id: u32,
     /// The user name, or empty for an anonymous client.
@@ -119,7 +119,7 @@ impl AuditEvent {
 
     /// Estimates the memory of the event, or of its row, in bytes.
     pub(super) fn memory(&self) -> usize {
-        let texts = [&self.tenant, &self.user, &self.client, &self.action, &self.details];
+        let texts = [self.tenant.api_name(), &self.user, &self.client, &self.action, &self.details];
         size_of::<Self>() + texts.iter().map(|text| text.len()).sum::<usize>()
     }
 
@@ -153,7 +153,7 @@ impl AuditEvent {
 
     /// Writes the event to the server's log.
     pub(super) fn log(&self) {
-        let tenant = if self.tenant.is_empty() { security::DEFAULT_TENANT } else { &self.tenant };
+        let tenant = self.tenant.grant_name();
         let [user, client, details] = [&self.user, &self.client, &self.details]
             .map(|text| Some(text.as_str()).filter(|text| !text.is_empty()));
         let address = self.address.map(tracing::field::display);

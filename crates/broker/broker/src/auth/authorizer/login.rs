@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use broker_api::{ConnId, Limit, RequestError};
 use bytes::Bytes;
-use security::{AccessPolicy, Action, Bans, Decision, Identity, Quota, ResourceKind};
+use security::{AccessPolicy, Action, Bans, Decision, Identity, Quota, ResourceKind, TenantName};
 
 use super::{AuthState, Authorizer, ConnectionAuth, intern};
 use crate::auth::principal::Principal;
@@ -67,17 +67,21 @@ pub(crate) enum LoginEffect {
 pub(crate) fn can_select_tenant(
     policy: &AccessPolicy,
     principal: &Principal,
-    tenant: &str,
+    tenant: &TenantName,
 ) -> bool {
     // The user reaches a protocol's tenant anyway by using that protocol, with the same grants.
-    if security::is_protocol_tenant(tenant) {
+    if tenant.is_of_protocol() {
         return true;
     }
 
     let Principal { identity, client, address } = principal;
     let permissions_in = |tenant| policy.permissions_in(tenant, identity, client, *address);
-    let area = format!("tenants.{tenant}");
-    match permissions_in("").decide(Action::Describe, ResourceKind::Admin, area.as_bytes()) {
+    let area = format!("tenants.{}", tenant.grant_name());
+    match permissions_in(&TenantName::DEFAULT).decide(
+        Action::Describe,
+        ResourceKind::Admin,
+        area.as_bytes(),
+    ) {
         Decision::Allowed => true,
         Decision::Denied => false,
         Decision::NoMatch => permissions_in(tenant).names_tenant(),
@@ -88,7 +92,7 @@ pub(crate) fn can_select_tenant(
 pub(super) fn has_grant_in_tenant(
     policy: &AccessPolicy,
     principal: &Principal,
-    tenant: &str,
+    tenant: &TenantName,
 ) -> bool {
     let Principal { identity, client, address } = principal;
     let permissions = policy.permissions_in(tenant, identity, client, *address);
@@ -98,7 +102,7 @@ pub(super) fn has_grant_in_tenant(
 /// Returns `true` if an identity has no tenant of its own, and so belongs to the tenant of its port.
 /// A built-in user and the user of a NATS account always have one, which can be the default tenant.
 pub(crate) fn takes_tenant_of_port(identity: &Identity) -> bool {
-    identity.tenant.is_empty() && !identity.builtin && identity.account_user.is_none()
+    identity.tenant.is_default() && !identity.builtin && identity.account_user.is_none()
 }
 
 impl Authorizer {
@@ -207,11 +211,11 @@ impl AuthState {
             && self.policy.tenant(&first.identity) == own_tenant
             && account_of(&first.identity) == account_of(&renewed.identity);
 
-        let tenant = self.captures.tenant.as_str();
+        let tenant = &self.captures.tenant;
         let can_enter_tenant = if self.membership(conn).has_selected_tenant {
             can_select_tenant(&self.policy, renewed, tenant)
         } else {
-            let replaces_own_tenant = own_tenant.is_empty() && security::is_protocol_tenant(tenant);
+            let replaces_own_tenant = own_tenant.is_default() && tenant.is_of_protocol();
             own_tenant == tenant || replaces_own_tenant || takes_tenant_of_port(&renewed.identity)
         };
 

@@ -3,7 +3,9 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use security::{AccessPolicy, Action, Identity, Origin, Permissions, Quota, ResourceKind};
+use security::{
+    AccessPolicy, Action, Identity, Origin, Permissions, Quota, ResourceKind, TenantName,
+};
 
 use super::login::{can_select_tenant, has_grant_in_tenant};
 use super::{AffectedConnections, AuthState, ConnectedUser, ConnectionAuth, intern, is_restricted};
@@ -179,7 +181,7 @@ fn is_anonymous_admin_client(auth: &ConnectionAuth) -> bool {
 
 /// Returns `true` if a client could still act in a selected tenant that a new login would not
 /// reach. As in RabbitMQ, it stays connected if no grant applies there any more.
-fn must_leave_tenant(policy: &AccessPolicy, principal: &Principal, tenant: &str) -> bool {
+fn must_leave_tenant(policy: &AccessPolicy, principal: &Principal, tenant: &TenantName) -> bool {
     !can_select_tenant(policy, principal, tenant) && has_grant_in_tenant(policy, principal, tenant)
 }
 

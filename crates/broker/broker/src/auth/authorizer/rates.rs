@@ -29,7 +29,14 @@ impl Authorizer {
                     {
                         // Prefix the tenant, because users of different tenants can have one name.
                         // The separator is safe, because no tenant name has a line break.
-                        Some(format!("{}\n{}", state.policy.tenant(identity), identity.user).into())
+                        Some(
+                            format!(
+                                "{}\n{}",
+                                state.policy.tenant(identity).api_name(),
+                                identity.user
+                            )
+                            .into(),
+                        )
                     }
                     Some(_) | None => None,
                 };
@@ -38,7 +45,7 @@ impl Authorizer {
 
             let quota = state.tenant_quota(&state.policy);
             if quota.has_rate() {
-                let owner = Some(state.captures.tenant.as_str().into());
+                let owner = Some(state.captures.tenant.api_name().into());
                 limits.push(RateLimit { owner, quota });
             }
             limits

@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use security::{AccessPolicy, Change, ChangeError, Grantee, Quota, TenantAdministrator};
+use security::{
+    AccessPolicy, Change, ChangeError, Grantee, Quota, TenantAdministrator, TenantName,
+};
 use storage::Op;
 
 use crate::auth::audit::{Actor, AuditEvent, AuditKind, details};
@@ -82,7 +84,8 @@ impl TenantBroker {
 
         let within_limits = match tenant_administrator {
             Some(administrator) => {
-                let configured = before.quota_of(&Grantee::Tenant(actor_tenant.to_owned()));
+                let grantee = Grantee::Tenant(actor_tenant.grant_name().to_owned());
+                let configured = before.quota_of(&grantee);
                 let memory_limit = self.shared.resources.budget().limit();
                 let quota = memory::quota_of(memory_limit, actor_tenant, configured.memory_bytes);
                 administrator.check_limits(&policy, quota, self.is_full(actor_tenant))
@@ -120,11 +123,13 @@ impl TenantBroker {
         let mut events = Vec::with_capacity(changes.len());
         for (action, grantee) in changes {
             let mut event = AuditEvent::done(actor, unix_ms, action);
-            // An actor of the default tenant (the empty name) can change any tenant, so its event
-            // belongs to the tenant of the grantee.
-            event.tenant = match before.tenant(&actor.identity) {
-                "" => tenant_of(&grantee, [after, before]),
-                actor_tenant => actor_tenant.to_owned(),
+            // An actor of the default tenant can change any tenant, so its event belongs to the
+            // tenant of the grantee.
+            let actor_tenant = before.tenant(&actor.identity);
+            event.tenant = if actor_tenant.is_default() {
+                tenant_of(&grantee, [after, before])
+            } else {
+                actor_tenant.clone()
             };
             // Attach the details only to the first event of each user or role, because they
             // describe the combined result of all its changes.
@@ -149,10 +154,10 @@ impl TenantBroker {
     }
 
     /// Returns `true` if a named tenant has used up its storage in this kernel.
-    fn is_full(&self, tenant: &str) -> bool {
+    fn is_full(&self, tenant: &TenantName) -> bool {
         let brokers = self.tenant_brokers.lock().expect("lock is not poisoned");
         let mut open = brokers.iter().filter_map(std::sync::Weak::upgrade);
-        open.any(|it| *it.shared.tenant == *tenant && it.shared.resources.is_over_quota())
+        open.any(|it| it.shared.tenant == *tenant && it.shared.resources.is_over_quota())
     }
 
     /// Sets the server-wide default quota, which roles and users can override.
@@ -235,7 +240,7 @@ impl TenantBroker {
 }
 
 /// Returns the tenant of a grantee. The move of a user belongs to neither tenant, because it names both.
-fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> String {
+fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> TenantName {
     match grantee {
         Grantee::User(name) => {
             let mut tenants =
@@ -243,8 +248,8 @@ fn tenant_of(grantee: &Grantee, policies: [&AccessPolicy; 2]) -> String {
             let first = tenants.next();
             first.filter(|first| tenants.all(|it| it == *first)).cloned().unwrap_or_default()
         }
-        Grantee::Tenant(name) if name != security::DEFAULT_TENANT => name.clone(),
-        Grantee::Tenant(_) | Grantee::Role(_) => String::new(),
+        Grantee::Tenant(name) => TenantName::from_grant_name(name),
+        Grantee::Role(_) => TenantName::DEFAULT,
     }
 }
 

@@ -116,7 +116,7 @@ impl TenantState {
             let connections = self.queues.abandon_placeholders();
             if connections > 0 {
                 tracing::warn!(
-                    tenant = &*cx.shared.tenant,
+                    tenant = cx.shared.tenant.api_name(),
                     connections,
                     "connections have not returned after the handover; deleting their exclusive \
                      queues and requeuing their deliveries"

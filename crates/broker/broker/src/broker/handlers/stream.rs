@@ -5,7 +5,7 @@
 //! promoted when a new stream takes over its subject. A capture lease makes the broker store even
 //! the transient messages of a subject for a while.
 //!
-//! The home is the shard with the tenant's catalog, sessions and queues.
+//! The glossary in `ARCHITECTURE.md` defines the home.
 
 pub(crate) mod add_partitions;
 pub(crate) mod alter;
@@ -313,8 +313,7 @@ impl StreamHandler<'_> {
         remote: &HashSet<Subject>,
         ops: &mut Vec<Op>,
     ) -> Result<StreamOrView, RequestError> {
-        let is_default_tenant = cx.shared.tenant.is_empty();
-        if AdminSubject::of_stream(name).is_some() && !is_default_tenant {
+        if AdminSubject::of_stream(name).is_some() && !cx.shared.tenant.is_default() {
             return Err(RequestError::NotFound);
         }
         if self.coordinators.is_changelog(name) {

@@ -15,6 +15,7 @@ use broker_api::{
 };
 use bytes::BytesMut;
 use mqtt::Mqtt;
+use security::TenantName;
 use storage::{Engine, LogId, ReadLimits};
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, SimFs};
@@ -120,7 +121,7 @@ fn open(sim: &SimFs, now: Now) -> (Arc<SteppedEngine>, Arc<EventQueue>, TenantHa
         client_history: broker::ClientHistoryOptions::default(),
         statistics_clock: None,
         shared_subscriptions: broker::SharedSubscriptionConfig::default(),
-        tenant: Arc::default(),
+        tenant: TenantName::DEFAULT,
         budget: Arc::default(),
         read_memory: Arc::default(),
         now,

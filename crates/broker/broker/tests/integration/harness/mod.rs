@@ -28,7 +28,7 @@ use model::budget::MemoryBudget;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::render;
-use security::Identity;
+use security::{Identity, TenantName};
 use storage::Engine;
 use storage::memory::MemoryEngine;
 
@@ -197,7 +197,7 @@ impl TestConfig {
                 protocol_tenants: self
                     .protocol_tenant
                     .iter()
-                    .map(|name| (0, (*name).to_owned()))
+                    .map(|name| (0, (*name).into()))
                     .collect(),
                 ..node()
             }
@@ -217,7 +217,7 @@ impl TestConfig {
             client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: self.shares,
-            tenant: Arc::default(),
+            tenant: TenantName::DEFAULT,
             budget: self.budget.clone(),
             read_memory: Arc::default(),
             now,
@@ -274,7 +274,7 @@ impl TestBroker {
             if is_cold { Arc::new(ColdEngine::new(engine.clone())) } else { engine.clone() },
             events.clone(),
             2,
-            vec![(1884, "acme".to_owned())],
+            vec![(1884, "acme".into())],
             config.into_options(now),
         )
         .unwrap();

@@ -16,6 +16,7 @@ use broker_api::{
 };
 use bytes::BytesMut;
 use model::limits::Limits;
+use security::TenantName;
 use storage_journal::random::Random;
 use storage_journal::sim::SimFs;
 use storage_journal::{JournalEngine, Options as JournalOptions};
@@ -143,7 +144,7 @@ impl Server {
             client_history: broker::ClientHistoryOptions::default(),
             statistics_clock: None,
             shared_subscriptions: config.shares,
-            tenant: Arc::default(),
+            tenant: TenantName::DEFAULT,
             budget: config.budget,
             read_memory: Arc::default(),
             now,

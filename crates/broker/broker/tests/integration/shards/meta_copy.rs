@@ -137,7 +137,7 @@ fn with_tenant(home: usize) -> TestCluster {
     let mut cluster = TestCluster::new(2);
     cluster.meta().tenants.create_on("acme", shard(home)).unwrap();
     let grants = vec!["allow all stream **".parse().unwrap()];
-    let user = User { tenant: "acme".to_owned(), grants, ..User::new("ada") };
+    let user = User { tenant: "acme".into(), grants, ..User::new("ada") };
     cluster.meta().inner.change_policy(Change::PutUser(user), "root", 1).unwrap();
     cluster.settle();
     for index in 0..=3 {
@@ -154,7 +154,7 @@ fn with_tenant(home: usize) -> TestCluster {
 #[test]
 fn tenant_with_its_home_on_a_data_shard_spreads_its_streams() {
     let mut cluster = with_tenant(1);
-    assert_eq!(cluster.kernels[2].tenants.home_of("acme"), Some(shard(1)));
+    assert_eq!(cluster.kernels[2].tenants.home_of(&"acme".into()), Some(shard(1)));
     let reply = cluster.request(cluster.meta_index(), ADA, append(name("orders"), &["x"]));
     assert!(matches!(reply, Some(Reply::Moved(None, _))), "{reply:?}");
     assert_eq!(append_error(&mut cluster, 2, ADA), None);
@@ -193,5 +193,8 @@ fn tenant_that_was_replaced_during_an_outage_loses_its_data() {
     assert!(is_kicked(&cluster, 2, ADA));
     cluster.kernels[2].disconnect(ADA);
     cluster.advance_seconds(2);
-    assert_eq!((logs(&cluster), cluster.kernels[2].tenants.home_of("acme")), (0, Some(shard(2))));
+    assert_eq!(
+        (logs(&cluster), cluster.kernels[2].tenants.home_of(&"acme".into())),
+        (0, Some(shard(2)))
+    );
 }

@@ -12,6 +12,7 @@ use broker_api::ShardId;
 use bytes::Bytes;
 use config::Config;
 use driver::ConnectionSnapshot;
+use security::TenantName;
 use tokio::task::{spawn_blocking, yield_now};
 
 use super::figures::{self, Kind, values};
@@ -156,7 +157,7 @@ async fn sample_resources(services: &Services, store: &HistoryStore) {
 
     let replication = &services.running.replication;
     // Of two sites with the same name, the first one is recorded, which `/sites/{name}` also shows.
-    let own_site = replication.own_site().map(|site| (Arc::<str>::default(), site));
+    let own_site = replication.own_site().map(|site| (TenantName::DEFAULT, site));
     let sites = own_site.into_iter().chain(replication.hub.loaded_sites());
     let measured = sites.filter_map(|(tenant, site)| {
         let tenant_id = services.tenants.broker(&tenant)?.tenant_id();

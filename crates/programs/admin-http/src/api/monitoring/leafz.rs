@@ -20,7 +20,7 @@ pub(super) struct LeafzQuery {}
 pub(super) async fn show(cx: ApiContext, _: PlainQuery<LeafzQuery>) -> ApiResult<Json<Value>> {
     let services = cx.require_describe("connections")?;
     let mut all = services.state.leaf_links.all();
-    all.retain(|link| cx.includes_tenant(&link.tenant));
+    all.retain(|link| cx.includes_tenant(link.tenant.api_name()));
     let listed: Vec<_> = all.iter().take(LISTED_MAX).map(|link| view(link)).collect();
     Ok(Json(json!({
         "server_id": services.cluster_id,
@@ -37,7 +37,7 @@ fn view(link: &LeafLink) -> Value {
         "name": link.name,
         "is_spoke": link.remote.is_some(),
         "is_isolated": link.is_isolated,
-        "account": if link.tenant.is_empty() { "$G" } else { &*link.tenant },
+        "account": node::registry::protocols::account_name(&link.tenant),
         "ip": link.address.ip().to_canonical().to_string(),
         "port": link.address.port(),
         "rtt": format!("{}µs", read(&counters.rtt_micros)),

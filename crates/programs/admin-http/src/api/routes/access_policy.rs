@@ -104,7 +104,7 @@ async fn check(
 
     let area = canonical.split('.').next().unwrap_or_default();
     if kind == ResourceKind::Admin
-        && !policy.tenant(&identity).is_empty()
+        && !policy.tenant(&identity).is_default()
         && !security::is_tenant_area(action, area)
     {
         let reason = "this area needs a user of the default tenant".to_owned();

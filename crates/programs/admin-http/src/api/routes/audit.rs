@@ -67,7 +67,7 @@ fn view(event: broker::AuditEvent) -> AuditEvent {
         until_ms: event.until_ms,
         count: event.count,
         kind: event.kind.as_str().to_owned(),
-        tenant: event.tenant,
+        tenant: event.tenant.api_name().to_owned(),
         user: event.user,
         client: event.client,
         address: event.address.map(|address| address.to_string()),

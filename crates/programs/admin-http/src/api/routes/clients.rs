@@ -142,7 +142,8 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Client
         if let Some(current) = &snapshot.traffic {
             traffic.add(current);
         }
-        let channels = connections::channels(services, &snapshot, &connection.tenant);
+        let channels =
+            connections::channels(services, &snapshot, &connection.tenant.as_str().into());
         open.push(Connection { channels, ..connection });
     }
 

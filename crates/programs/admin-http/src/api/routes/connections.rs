@@ -18,6 +18,7 @@ use broker::{ClientInfo, Fields, PerTenant};
 use broker_api::{ConnId, ShardId};
 use driver::ConnectionSnapshot;
 use node::registry::protocols::public_name;
+use security::TenantName;
 
 use super::prelude::*;
 use crate::Services;
@@ -250,7 +251,7 @@ async fn scan_page(
         for (snapshot, client) in snapshots.into_iter().zip(clients) {
             let (tenant, info) = &client;
             let is_of_user = matcher.user.as_ref().is_none_or(|user| *user == info.user);
-            if is_of_user && cx.includes_tenant(tenant) {
+            if is_of_user && cx.includes_tenant(tenant.api_name()) {
                 add_rows(&mut rows, &Arc::new(ScannedConnection { snapshot, client }), row_unit);
             }
         }
@@ -277,7 +278,7 @@ async fn show(cx: ApiContext, Path(id): Path<String>) -> ApiResult<Json<Connecti
     let mut items = Vec::new();
     for (snapshot, connection) in find(services, wanted).await {
         if cx.includes_tenant(&connection.tenant) {
-            let channels = channels(services, &snapshot, &connection.tenant);
+            let channels = channels(services, &snapshot, &connection.tenant.as_str().into());
             items.push(Connection { channels, ..connection });
         }
     }
@@ -333,7 +334,7 @@ async fn remove(cx: ApiContext, Path(id): Path<String>) -> ApiResult<StatusCode>
     let found = snapshots.get(..1).filter(|found| found[0].conn == conn).ok_or_else(not_found)?;
     let client = client_infos(services, found).pop();
     let (_, info) =
-        client.filter(|(tenant, _)| cx.includes_tenant(tenant)).ok_or_else(not_found)?;
+        client.filter(|(tenant, _)| cx.includes_tenant(tenant.api_name())).ok_or_else(not_found)?;
 
     cx.audit(
         broker::AuditKind::Change,
@@ -422,7 +423,7 @@ fn view(
             .as_deref()
             .map_or_else(|| services.config.node().name.clone(), str::to_owned),
         protocol: public_name(protocol.unwrap_or_default()).to_owned(),
-        tenant: tenant.to_string(),
+        tenant: tenant.api_name().to_owned(),
         user: info.user,
         client: info.client,
         library: library.unwrap_or_default().trim().to_owned(),
@@ -441,7 +442,7 @@ fn view(
 pub(super) fn channels(
     services: &Services,
     snapshot: &ConnectionSnapshot,
-    tenant: &str,
+    tenant: &TenantName,
 ) -> Option<Channels> {
     let stats = snapshot.stats.as_ref()?;
     let details = stats.channels.as_ref()?;

@@ -27,7 +27,7 @@ fn view(
     LoginStatus {
         session: session.map(|session| admin_api::LoginSession {
             user: session.identity.user.to_string(),
-            tenant: policy.tenant(&session.identity).to_owned(),
+            tenant: policy.tenant(&session.identity).api_name().to_owned(),
             csrf_token: session.csrf_token.clone(),
             idle_timeout_ms: u64::try_from(session.idle_timeout.as_millis()).unwrap_or(u64::MAX),
             expires_ms: session.expires_ms,

@@ -9,7 +9,7 @@ use admin_api::{
 };
 use mq9::ErrorKind;
 use mq9::mailbox::{MailboxQuery, Mailboxes, Message, NewMailbox, NewMessage, Query};
-use security::Action;
+use security::{Action, TenantName};
 use service::Caller;
 
 use super::prelude::*;
@@ -43,7 +43,7 @@ async fn open(cx: &ApiContext) -> ApiResult<(Mailboxes, Caller)> {
 /// Fails if a new user would become the owner of what an earlier user of this name has left.
 pub(super) async fn check_unused_names(
     cx: &ApiContext,
-    tenant: &str,
+    tenant: &TenantName,
     users: Vec<String>,
 ) -> ApiResult<()> {
     let Some(user) = find_owner(cx, tenant, users).await? else { return Ok(()) };
@@ -56,7 +56,7 @@ pub(super) async fn check_unused_names(
 /// shard knows that, so another shard asks it.
 async fn find_owner(
     cx: &ApiContext,
-    tenant: &str,
+    tenant: &TenantName,
     users: Vec<String>,
 ) -> ApiResult<Option<String>> {
     let services = cx.services()?;
@@ -70,7 +70,7 @@ async fn find_owner(
         const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
         let home = broker.home().0;
-        let request = AdminRequest::FindOwner { tenant: tenant.to_owned(), users };
+        let request = AdminRequest::FindOwner { tenant: tenant.clone(), users };
         let ask = async {
             let mut stream = front.connect_patiently(home, &request).await?;
             let answer = receive::<Result<Option<String>, String>>(&mut stream);

@@ -8,6 +8,7 @@ use config::RuleText;
 use node::os::sandbox::SandboxSlot;
 use node::registry::rules::{RuleKey, RuleKind, check_cycle};
 use pipeline::{ForgetGroupError, Plan, Sample, SampleRun};
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::LocalClient;
 use service::task::{InputRecord, PayloadDecoder, TaskError};
@@ -287,7 +288,8 @@ impl TestJob {
 
     /// Compiles and runs a client's expressions. Only a sandbox process calls this.
     pub(in crate::api) fn run_unconfined(self) -> Result<JobResult, String> {
-        let plan = RuleText { public: self.definition, ..RuleText::default() }.pipeline("")?;
+        let plan = RuleText { public: self.definition, ..RuleText::default() }
+            .pipeline(&TenantName::DEFAULT)?;
         let sample = |(offset, (record, decoded)): (u64, JobSample)| Sample {
             input: InputRecord { offset, ..record.into_input(None) },
             decoded,

@@ -258,7 +258,7 @@ pub(super) async fn republish_turn(
     static USERS: UserSemaphore = UserSemaphore::new(1);
     static PAGES: Semaphore = Semaphore::const_new(2);
     let caller = cx.with_handle(|handle, conn| handle.caller(conn));
-    let user = format!("{}/{}", caller.tenant, caller.identity.user);
+    let user = format!("{}/{}", caller.tenant.api_name(), caller.identity.user);
     (USERS.acquire(&user).await, PAGES.acquire().await.ok())
 }
 

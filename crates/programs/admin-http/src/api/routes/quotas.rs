@@ -81,7 +81,7 @@ async fn put(
     let tenants = &cx.require_alter(AREA)?.tenants;
     let grantee = read(&id)?;
     if let Grantee::Tenant(name) = &grantee
-        && tenants.broker(name).is_none()
+        && tenants.broker(&name.as_str().into()).is_none()
     {
         return Err(HttpError::not_found("tenant", name));
     }

@@ -108,7 +108,7 @@ fn rule_receiver(cx: &ApiContext, rule: &Rule, found: &SubjectReceivers) -> Opti
         RuleKind::Pipeline => (ReceiverKind::Pipeline, "pipelines"),
         RuleKind::Connector => (ReceiverKind::Connector, "connectors"),
     };
-    if rule.key.tenant != **cx.broker().tenant() || !cx.can_describe(area) {
+    if rule.key.tenant != *cx.broker().tenant() || !cx.can_describe(area) {
         return None;
     }
 

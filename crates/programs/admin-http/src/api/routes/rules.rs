@@ -36,7 +36,7 @@ pub(super) fn rules(cx: &ApiContext) -> ApiResult<Arc<Rules>> {
 
 /// Returns the identity of a rule in the tenant of the request.
 pub(super) fn key(cx: &ApiContext, kind: RuleKind, name: &str) -> RuleKey {
-    RuleKey { kind, name: name.to_owned(), tenant: cx.broker().tenant().to_string() }
+    RuleKey { kind, name: name.to_owned(), tenant: cx.broker().tenant().clone() }
 }
 
 /// Returns the rules that a request covers, ordered by name. Without a `Tenant` header, these include
@@ -44,8 +44,8 @@ pub(super) fn key(cx: &ApiContext, kind: RuleKind, name: &str) -> RuleKey {
 async fn visible(cx: &ApiContext, kind: RuleKind) -> ApiResult<Vec<Arc<Rule>>> {
     let mut all = rules(cx)?.all().await;
     all.retain(|rule| {
-        let is_own = rule.key.tenant == **cx.broker().tenant();
-        let is_of_file = rule.text().is_none() && cx.includes_tenant(&rule.key.tenant);
+        let is_own = rule.key.tenant == *cx.broker().tenant();
+        let is_of_file = rule.text().is_none() && cx.includes_tenant(rule.key.tenant.api_name());
         rule.key.kind == kind && (is_own || is_of_file)
     });
     Ok(all)
@@ -85,7 +85,7 @@ async fn listed_status(cx: &ApiContext, rule: &Rule) -> StreamTaskStatus {
 /// it reads or writes. Its status is a copy, which has the protection of the originals (ADR 161).
 async fn can_read_records(cx: &ApiContext, rule: &Rule) -> bool {
     // The permissions of the caller apply only in the tenant of the request.
-    if rule.key.tenant != **cx.broker().tenant() {
+    if rule.key.tenant != *cx.broker().tenant() {
         return false;
     }
     let Some((_, destinations)) = rule.outputs() else { return false };
@@ -275,10 +275,10 @@ pub(super) async fn find_own(
 ) -> ApiResult<Arc<Rule>> {
     let rule = find(cx, kind, name).await?;
     let key = &rule.key;
-    if key.tenant != **cx.broker().tenant() {
+    if key.tenant != *cx.broker().tenant() {
         return Err(HttpError::invalid(format!(
             "{key} belongs to tenant {}; select it",
-            key.tenant
+            key.tenant.api_name()
         )));
     }
     if cx.confined_to().is_some() && rule.text().is_none() {

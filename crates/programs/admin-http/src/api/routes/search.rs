@@ -51,7 +51,7 @@ impl ScanPermit {
     /// Waits for the caller's turn.
     pub(super) async fn acquire(cx: &ApiContext) -> Arc<Self> {
         let caller = cx.with_handle(|handle, conn| handle.caller(conn));
-        let user = format!("{}/{}", caller.tenant, caller.identity.user);
+        let user = format!("{}/{}", caller.tenant.api_name(), caller.identity.user);
         Arc::new(Self { _user: USERS.acquire(&user).await, _node: STEPS.acquire().await.ok() })
     }
 }

@@ -37,7 +37,7 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
     let tenant = cx.broker().tenant();
     let mut sites = replication.hub.sites(tenant).await.map_err(|error| unavailable(&error))?;
     if let Some(own) = replication.own_site()
-        && tenant.is_empty()
+        && tenant.is_default()
     {
         sites.insert(sites.partition_point(|site| site.name < own.name), own);
     }

@@ -1,6 +1,7 @@
 //! `/tenants`. The default tenant always exists and is not listed.
 //!
-//! A tenant's *home* is the shard that answers its requests by default. It never changes.
+//! A tenant's home (see the glossary in `ARCHITECTURE.md`) answers its requests by default, and never
+//! changes.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use admin_api::{Tenant, TenantQuery};
 use broker::{Change, TenantError, Tenants};
 use broker_api::ShardId;
 use driver::read_clocks;
-use security::{Edit, Grantee, Quota};
+use security::{Edit, Grantee, Quota, TenantName};
 
 use super::access_policy;
 use super::prelude::*;
@@ -30,13 +31,13 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<Tenant>
     let tenants = &cx.require_describe(AREA)?.tenants;
     let paginator = Paginator::of(request.page)?;
     let names = tenants.names(&paginator.after, usize::MAX);
-    let page = paginator.page(names.into_iter(), |name| name);
+    let page = paginator.page(names.into_iter(), TenantName::api_name);
     Ok(Json(page.map(|name| view(tenants, &name))))
 }
 
-fn view(tenants: &Tenants, name: &str) -> Tenant {
+fn view(tenants: &Tenants, name: &TenantName) -> Tenant {
     let home_shard = tenants.home_of(name).map(|shard| shard.0).filter(|shard| *shard != 0);
-    Tenant { name: name.to_owned(), home_shard }
+    Tenant { name: name.api_name().to_owned(), home_shard }
 }
 
 /// Returns the home of a tenant that may exist already. Unless one is requested, a new tenant gets
@@ -51,7 +52,8 @@ fn choose_home(services: &Services, name: &str, requested: Option<ShardId>) -> A
         HttpError::conflict(format!("cannot choose the home of tenant {name:?}: {reason}"))
     };
 
-    if let Some(home) = tenants.broker(name).map(|broker| broker.home()) {
+    let tenant = TenantName::from(name);
+    if let Some(home) = tenants.broker(&tenant).map(|broker| broker.home()) {
         if requested.is_some_and(|requested| requested != home) {
             return Err(conflict("it exists on another shard"));
         }
@@ -66,7 +68,7 @@ fn choose_home(services: &Services, name: &str, requested: Option<ShardId>) -> A
     // The pipelines and connectors of the configuration file run at the default tenant's home, so a
     // tenant that one of them names must have the same home.
     let default_home = services.broker.home();
-    if is_configured_for(&services.config.current().config, name) {
+    if is_configured_for(&services.config.current().config, &tenant) {
         if requested.is_some_and(|requested| requested != default_home) {
             return Err(conflict("a configured pipeline or connector waits for it on shard 1"));
         }
@@ -132,7 +134,7 @@ async fn put(
     let home = choose_home(cx.require_alter(AREA)?, &name, query.shard.map(ShardId))?;
     let grantee = Grantee::Tenant(name.clone());
     let Services { tenants, broker: default_tenant, running, .. } = cx.services()?;
-    let is_new = tenants.broker(&name).is_none();
+    let is_new = tenants.broker(&name.as_str().into()).is_none();
     if is_new && !default_tenant.policy().quota_of(&grantee).is_empty() {
         // The quota remains from a deletion that a shutdown interrupted.
         access_policy::change(&cx, Change::PutQuota(grantee, Quota::default())).await?;
@@ -144,7 +146,9 @@ async fn put(
         tenants.clear_removed()?;
         match tenants.create_on(&created, home) {
             // Without a broker, the name still belongs to such a deleted tenant.
-            Err(TenantError::Exists(_)) if tenants.broker(&created).is_some() => Ok(()),
+            Err(TenantError::Exists(_)) if tenants.broker(&created.as_str().into()).is_some() => {
+                Ok(())
+            }
             other => other,
         }
     })
@@ -166,14 +170,14 @@ async fn put(
         let _ =
             front.ask::<bool>(home.0, &node::cluster::messages::AdminRequest::RenewCaptures).await;
     }
-    Ok(Json(view(tenants, &name)))
+    Ok(Json(view(tenants, &name.as_str().into())))
 }
 
 /// Deletes a tenant that has no users, with all its data, and closes its connections.
 #[route(delete, "/tenants/{name}", AnsweredBy::Meta)]
 async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCode> {
     let grantee = Grantee::Tenant(name.clone());
-    let removed = name.clone();
+    let removed = TenantName::from(name.as_str());
     let rules = cx.services()?.running.rules.clone();
     change(&cx, format!("remove tenant {name}"), move |tenants| {
         tenants.remove(&name)?;
@@ -196,10 +200,13 @@ async fn remove(cx: ApiContext, Path(name): Path<String>) -> ApiResult<StatusCod
 
 /// Removes the roles of a deleted tenant and the grants for it, so that they do not apply to a later
 /// tenant of the same name.
-async fn revoke_grants(cx: &ApiContext, tenant: String) -> ApiResult<()> {
+async fn revoke_grants(cx: &ApiContext, tenant: TenantName) -> ApiResult<()> {
     access_policy::commit_change(cx, move |broker, actor, now| {
         for user in broker.policy().users_after("") {
-            let own = user.grants.iter().filter(|grant| grant.tenant.as_ref() == Some(&tenant));
+            let own = user
+                .grants
+                .iter()
+                .filter(|grant| grant.tenant.as_deref() == Some(tenant.grant_name()));
             let remove: Vec<_> = own.cloned().collect();
             if !remove.is_empty() {
                 let edit = Edit::Grants { remove, add: Vec::new() };

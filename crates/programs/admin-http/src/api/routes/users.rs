@@ -8,7 +8,7 @@ use admin_api::{
     UserSpec,
 };
 use broker::{Change, Fields, Page as BrokerPage};
-use security::{AccessPolicy, Credential, CredentialError, Edit};
+use security::{AccessPolicy, Credential, CredentialError, Edit, TenantName};
 
 use super::access_policy::{change, commit_change, grants_of, texts_of};
 use super::prelude::*;
@@ -37,7 +37,7 @@ define_routes!(
 pub(super) fn view(user: &security::User) -> User {
     User {
         name: user.name.clone(),
-        tenant: user.tenant.clone(),
+        tenant: user.tenant.api_name().to_owned(),
         enabled: user.enabled,
         roles: user.roles.clone(),
         grants: texts_of(&user.grants),
@@ -77,7 +77,7 @@ async fn list(
         let mut items: Vec<_> = policy.users_after(&after).take(limit).cloned().collect();
         let next = items.get(limit - 1).map(|last| last.name.clone().into());
         items.retain(|user| {
-            tenant.is_none_or(|tenant| user.tenant == tenant)
+            tenant.is_none_or(|tenant| user.tenant == *tenant)
                 && role.as_ref().is_none_or(|role| user.roles.contains(role))
         });
         BrokerPage { items, next }
@@ -106,7 +106,7 @@ async fn put(
 ) -> ApiResult<Json<User>> {
     cx.require_alter(AREA)?;
     let policy = cx.visible_policy();
-    let current_tenant = || policy.user(&name).map(|user| user.tenant.to_string());
+    let current_tenant = || policy.user(&name).map(|user| user.tenant.api_name().to_owned());
     let tenant = check_membership(&cx, &policy, to.tenant.or_else(current_tenant), &to.roles)?;
     // Mailboxes and agents belong to a user name. A new user gets those that an earlier user of
     // this name has left only with `adopt`.
@@ -135,13 +135,13 @@ fn check_membership(
     policy: &AccessPolicy,
     tenant: Option<String>,
     roles: &[String],
-) -> ApiResult<String> {
+) -> ApiResult<TenantName> {
     if let Some(unknown) = roles.iter().find(|role| policy.role(role).is_none()) {
         return Err(HttpError::invalid(format!("role {unknown:?} not found; create it first")));
     }
-    let tenant = tenant.filter(|name| !name.is_empty());
-    let tenant = tenant.unwrap_or_else(|| cx.confined_to().unwrap_or_default().to_owned());
-    if cx.confined_to().is_some_and(|own| own != tenant)
+    let tenant = tenant.as_deref().map(TenantName::from).filter(|tenant| !tenant.is_default());
+    let tenant = tenant.unwrap_or_else(|| cx.confined_to().cloned().unwrap_or_default());
+    if cx.confined_to().is_some_and(|own| *own != tenant)
         || cx.services()?.tenants.broker(&tenant).is_none()
     {
         return Err(HttpError::invalid(format!("tenant {tenant:?} not found; create it first")));

@@ -9,6 +9,7 @@ use broker::{BrokerStats, ConsumerLags, QueueSummary, TenantStats};
 use driver::{OutcomeLabel, ProtocolTotals};
 use node::monitor::AlarmKind;
 use node::os::process;
+use security::TenantName;
 
 use super::{MetricsSnapshot, NO_RUNTIME, Row, absent, counter, gauge, read, samples};
 use crate::ServerStatus;
@@ -47,10 +48,12 @@ fn each_queue(
     read: fn(&QueueSummary) -> u64,
 ) -> fmt::Result {
     let node = snapshot.services.config.node();
-    let root_tenant = node.tenant_of_protocol(rabbitmq_management::PROTOCOL).unwrap_or_default();
+    let root_tenant =
+        node.tenant_of_protocol(rabbitmq_management::PROTOCOL).unwrap_or(&TenantName::DEFAULT);
     snapshot.all.deepest_queues.iter().try_for_each(|(tenant, queue)| {
         // Two queues must not get the same labels, so only one tenant is shown as `/`.
-        let vhost: &str = if **tenant == *root_tenant { security::DEFAULT_TENANT } else { tenant };
+        let vhost =
+            if tenant == root_tenant { security::DEFAULT_TENANT } else { tenant.api_name() };
         let name = broker::queue_label(&queue.status.declaration.name);
         out.sample(&[("vhost", vhost), ("queue", &String::from_utf8_lossy(&name))], read(queue))
     })

@@ -1,5 +1,6 @@
 //! Maps the verified claims of a token to a user, by the same rules for `[jwt]` and `[oidc]`.
 
+use security::TenantName;
 use serde_json::{Map, Value};
 
 use super::ExternalUser;
@@ -76,17 +77,14 @@ impl ClaimMapping {
             return Err(ClaimError::NoMappedRole);
         }
 
-        // Inside the server, the default tenant has the empty name.
         let tenant = match find(claims, &self.tenant_claim).and_then(Value::as_str) {
-            None if self.tenant_claim.is_empty() => "",
+            None if self.tenant_claim.is_empty() => TenantName::DEFAULT,
             None | Some("") => return Err(ClaimError::MissingTenant),
-            Some(security::DEFAULT_TENANT) => "",
-            Some(name) => name,
+            Some(name) => TenantName::from_grant_name(name),
         };
 
         #[expect(clippy::cast_possible_truncation, reason = "a time beyond i64 saturates")]
         let expires_ms = claims.get("exp").and_then(Value::as_f64).map(|end| (end * 1000.0) as i64);
-        let tenant = tenant.to_owned();
         Ok(ExternalUser { user, tenant, roles, expires_ms, ..ExternalUser::default() })
     }
 }

@@ -11,6 +11,7 @@
 use std::time::Instant;
 
 use broker_api::Credentials;
+use security::TenantName;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -30,7 +31,7 @@ struct AuthResponse {
     #[serde(default)]
     user: Option<String>,
     #[serde(default)]
-    tenant: String,
+    tenant: TenantName,
     #[serde(default)]
     roles: Vec<String>,
     grants: Option<Vec<String>>,

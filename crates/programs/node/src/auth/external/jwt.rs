@@ -427,7 +427,7 @@ mod tests {
         let expected = ExternalUser {
             file_entry: None,
             user: "ada".to_owned(),
-            tenant: "acme".to_owned(),
+            tenant: "acme".into(),
             roles: vec!["devices".to_owned()],
             grants: Vec::new(),
             expires_ms: Some(4_000_000_000_000),
@@ -453,7 +453,7 @@ mod tests {
         let jwt = JwtAuthenticator::open(&minimal()).unwrap().unwrap();
         let user =
             jwt.read(token(&claims, Algorithm::HS256).as_bytes(), None, Instant::now()).unwrap();
-        assert_eq!((user.roles.len(), user.grants.len(), &*user.tenant), (0, 0, ""));
+        assert_eq!((user.roles.len(), user.grants.len(), user.tenant.named()), (0, 0, None));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use broker_api::StreamLimits;
-use security::AccountUser;
+use security::{AccountUser, TenantName};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha256};
 
@@ -22,8 +22,7 @@ pub(super) struct Account {
     pub(super) key: String,
     pub(super) name: String,
     pub(super) tags: Vec<String>,
-    /// The default tenant has the empty name.
-    pub(super) tenant: String,
+    pub(super) tenant: TenantName,
     pub(super) validity: Validity,
     /// The account's own key cannot issue users.
     pub(super) needs_signing_key: bool,

@@ -121,7 +121,7 @@ impl Login<'_> {
 
         let expires_ms = self.expires_ms(&claims)?;
         Ok(Identity {
-            tenant: account.tenant.as_str().into(),
+            tenant: account.tenant.clone(),
             grants: grants.into(),
             builtin: false,
             expires_ms,

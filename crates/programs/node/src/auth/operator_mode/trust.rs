@@ -6,6 +6,7 @@ use std::path::Path;
 
 use config::OperatorModeConfig;
 use nkeys::KeyPairType;
+use security::TenantName;
 
 use super::account::Account;
 use super::claims::{Jwt, OperatorClaims, Validity, is_key};
@@ -214,20 +215,18 @@ fn assign_tenants(
             return Err(invalid.to_owned());
         }
 
-        // Inside the server, the default tenant has the empty name.
-        let tenant = if tenant == security::DEFAULT_TENANT { "" } else { tenant };
-        if mapped.insert(key, tenant).is_some() {
+        if mapped.insert(key, TenantName::from_grant_name(tenant)).is_some() {
             return Err(format!("the account {key} is listed twice"));
         }
     }
 
     let mut used = BTreeSet::new();
     for (key, account) in accounts {
-        let tenant = mapped.get(key.as_str()).copied().unwrap_or(key.as_str());
-        if !used.insert(tenant) {
+        let tenant = mapped.get(key.as_str()).cloned().unwrap_or_else(|| key.as_str().into());
+        if !used.insert(tenant.clone()) {
             return Err(format!("{account} has the tenant of another account; give each its own"));
         }
-        account.tenant = tenant.to_owned();
+        account.tenant = tenant;
     }
     Ok(())
 }

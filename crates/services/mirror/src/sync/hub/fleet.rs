@@ -16,6 +16,7 @@ use futures_util::future::try_join_all;
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use model::subject::Subject;
+use security::TenantName;
 use serde::{Deserialize, Serialize};
 use service::task::default_partition;
 use service::{Caller, LocalClient, ServiceContext, now_ms};
@@ -166,7 +167,7 @@ impl Hub {
     /// # Errors
     ///
     /// Fails if they cannot be read.
-    pub async fn groups(&self, tenant: &Arc<str>) -> Result<Vec<SiteGroup>, CopyError> {
+    pub async fn groups(&self, tenant: &TenantName) -> Result<Vec<SiteGroup>, CopyError> {
         let directory = self.open(tenant).await?.directory;
         Ok(directory.groups.borrow().by_name.values().cloned().collect())
     }
@@ -178,7 +179,7 @@ impl Hub {
     /// Fails if the groups cannot be read.
     pub async fn settings_of(
         &self,
-        tenant: &Arc<str>,
+        tenant: &TenantName,
         site: &str,
     ) -> Result<HubSettings, CopyError> {
         let directory = self.open(tenant).await?.directory;
@@ -192,7 +193,7 @@ impl Hub {
     /// Returns the reason why the group could not be saved.
     pub async fn preview_group(
         &self,
-        tenant: &Arc<str>,
+        tenant: &TenantName,
         name: &str,
         group: PutSiteGroup,
     ) -> Result<GroupPreview, GroupError> {
@@ -206,7 +207,7 @@ impl Hub {
     /// # Errors
     ///
     /// Fails if the name is invalid, or if the tenant has no memory left.
-    pub async fn add(&self, tenant: &Arc<str>, site: &str) -> Result<(), GroupError> {
+    pub async fn add(&self, tenant: &TenantName, site: &str) -> Result<(), GroupError> {
         if !is_site_name(site) {
             let reason = "the name of a site has 1 to 64 letters, digits, '-' and '_'";
             return Err(GroupError::Invalid(reason.to_owned()));
@@ -224,7 +225,7 @@ impl Hub {
     /// Returns the reason why nothing was changed.
     pub async fn change_group(
         &self,
-        tenant: &Arc<str>,
+        tenant: &TenantName,
         name: &str,
         group: Option<PutSiteGroup>,
     ) -> Result<(), GroupError> {
@@ -458,7 +459,7 @@ impl Directory {
 
     /// Measures the lags, publishes each change of a site's state, and stores the selections (the
     /// offsets that each download filter matches), until the tenant is deleted.
-    pub(super) async fn watch(directory: Weak<Self>, context: ServiceContext, tenant: Arc<str>) {
+    pub(super) async fn watch(directory: Weak<Self>, context: ServiceContext, tenant: TenantName) {
         let broker = || context.broker(&tenant).as_ref().map(Arc::downgrade);
         let Some(original_broker) = broker() else { return };
         let mut store_at = Instant::now();

@@ -92,7 +92,7 @@ impl TenantState {
         if count > 0 {
             tracing::warn!(
                 count,
-                tenant = &*cx.shared.tenant,
+                tenant = cx.shared.tenant.api_name(),
                 long_lived_bytes = cx.budget().long_lived_usage(),
                 quota_bytes = cx.budget().quota(),
                 "rejected new subscriptions, sessions, queues, wills or other state: they need too \

@@ -7,9 +7,7 @@ use broker_api::{
     VerifiedLogin,
 };
 use bytes::Bytes;
-use security::{
-    AccessPolicy, BanTarget, Change, DEFAULT_TENANT, Denial, Identity, Quota, RateLimit,
-};
+use security::{AccessPolicy, BanTarget, Change, Denial, Identity, Quota, RateLimit, TenantName};
 
 use crate::auth::AuthEvent;
 use crate::auth::audit::{AuditEvent, AuditKind};
@@ -252,7 +250,7 @@ impl TenantHandle {
                 authenticated.roles = policy.roles_of(&identity);
 
                 let user = identity.user.clone();
-                let tenant = policy.tenant(&identity).to_owned();
+                let tenant = policy.tenant(&identity).clone();
                 match self.log_in(cx, conn, identity, client.clone(), is_resumed) {
                     Ok(()) => {
                         cx.reply(reply_to, Reply::Authenticated(authenticated));
@@ -276,7 +274,7 @@ impl TenantHandle {
                 if let Some(name) = user
                     && !self.has_user(conn)
                 {
-                    let tenant = policy.user(name).map_or(&*cx.shared.tenant, |user| &*user.tenant);
+                    let tenant = policy.user(name).map_or(&cx.shared.tenant, |user| &user.tenant);
                     cx.shared.name_refused_user(conn, name, tenant, cx.sink);
                 }
                 cx.shared.record_failed_login(user, failed_login(cx, conn, client, user));
@@ -391,9 +389,8 @@ fn failed_login(
 }
 
 /// Returns the denial of a renewal.
-fn denied_renewal(user: &str, tenant: &str) -> Denial {
-    let tenant = if tenant.is_empty() { DEFAULT_TENANT } else { tenant };
-    Denial::LoginRenewal { user: user.to_owned(), tenant: tenant.to_owned() }
+fn denied_renewal(user: &str, tenant: &TenantName) -> Denial {
+    Denial::LoginRenewal { user: user.to_owned(), tenant: tenant.grant_name().to_owned() }
 }
 
 /// Returns the audit-log text of an authentication attempt.

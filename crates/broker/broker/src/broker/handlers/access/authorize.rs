@@ -697,7 +697,7 @@ pub(crate) fn check_subscribe_request(
     denies::check_subscription(permissions, filter, key.as_ref())?;
     // Refuse admin subjects to a group, because other users can read its queue, and to a named
     // tenant, because only the default tenant has the events.
-    if is_admin_filter(filter) && (group.is_some() || !cx.shared.tenant.is_empty()) {
+    if is_admin_filter(filter) && (group.is_some() || !cx.shared.tenant.is_default()) {
         return Err(Denial::AdminSubjects(filter.to_string()));
     }
     if key.as_ref().is_some_and(|key| is_shared_queue(key)) {

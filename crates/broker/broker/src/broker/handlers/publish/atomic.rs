@@ -43,7 +43,6 @@ use crate::queues::room::{QueueGrowth, Reservation};
 use crate::queues::{Queues, push_settles};
 use crate::request_context::RequestContext;
 use crate::routing::router::{count_receivers, shared_route};
-use crate::user_usage::has_default_users;
 
 /// Maximum number of messages in a transaction of a named tenant. Other tenants wait while it is routed.
 const TENANT_MESSAGES_MAX: usize = 10_000;
@@ -209,7 +208,7 @@ fn point_value_at_encoded_copy(message: &mut Arc<Message>, append: Option<&Op>) 
 }
 
 fn check_request(cx: &RequestContext<'_>, publishes: &[Publish]) -> Result<(), RequestError> {
-    let messages_max = if has_default_users(&cx.shared.tenant) {
+    let messages_max = if cx.shared.tenant.has_default_users() {
         ATOMIC_MESSAGES_MAX
     } else {
         TENANT_MESSAGES_MAX

@@ -105,7 +105,7 @@ impl SessionHandler<'_> {
         self.connections.register(conn);
         let permissions = authorizer.permissions(conn);
         let mut opened = router.open_link(conn, user, permissions, open, may_publish);
-        opened.tenant = cx.shared.tenant.to_string();
+        opened.tenant = cx.shared.tenant.clone();
         Ok(Reply::LinkOpened(Box::new(opened)))
     }
 

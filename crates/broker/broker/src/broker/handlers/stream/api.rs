@@ -8,7 +8,7 @@ use bytes::Bytes;
 use catalog::{Catalog, Stream};
 use hashbrown::HashSet;
 use model::record::Address;
-use security::{Action, Denial, Permissions};
+use security::{Action, Denial, Permissions, TenantName};
 
 use crate::auth::denies;
 use crate::auth::permissions::resource_of;
@@ -86,10 +86,10 @@ fn admit_call(cx: &mut RequestContext<'_>, reply_to: ReplyTo, to: &Address) {
 fn is_api_disabled(cx: &RequestContext<'_>) -> bool {
     let node = cx.shared.node.get();
     let limits = node.stream_limits.of_tenant(&cx.shared.tenant);
-    let tenant = &*cx.shared.tenant;
+    let tenant = &cx.shared.tenant;
     // The entry for the default tenant also covers the tenants that replace it.
     let covers =
-        |name: &String| name == tenant || (name.is_empty() && security::is_protocol_tenant(tenant));
+        |name: &TenantName| name == tenant || (name.is_default() && tenant.is_of_protocol());
     limits.disabled_tenants.iter().any(covers)
 }
 

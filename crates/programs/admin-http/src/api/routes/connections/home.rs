@@ -29,7 +29,7 @@ pub(crate) async fn find(services: &Services, keys: Vec<ConnectionKey>) -> Vec<C
         for (one, client) in snapshots.iter().zip(client_infos(services, &snapshots)) {
             let connection = view(services, one, client);
             if wanted.remove(&key_of(&connection)) {
-                let channels = channels(services, one, &connection.tenant);
+                let channels = channels(services, one, &connection.tenant.as_str().into());
                 found.push(Connection { channels, ..connection });
             }
         }
@@ -115,8 +115,9 @@ pub(super) async fn add_consumers(
     let mut by_home = BTreeMap::<ShardId, Vec<&mut Connection>>::new();
     for connection in &mut items {
         if connection.channels.as_ref().is_some_and(|channels| channels.consumers > 0)
-            && let Some(broker) =
-                tenants.broker(&connection.tenant).filter(|broker| !broker.is_home())
+            && let Some(broker) = tenants
+                .broker(&connection.tenant.as_str().into())
+                .filter(|broker| !broker.is_home())
         {
             by_home.entry(broker.home()).or_default().push(connection);
         }

@@ -5,8 +5,8 @@
 //! end, and the rest is copied. A run is the state of a move in memory, and a ticket identifies the
 //! step or write that the run waits for.
 //!
-//! The home is the shard with the tenant's catalog, sessions and queues. This code runs there. A
-//! sweep is the periodic maintenance tick.
+//! This code runs at the home (see the glossary in `ARCHITECTURE.md`). A sweep is the periodic
+//! maintenance tick.
 
 use broker_api::{MovePartition, MoveStatus, Reply, RequestError, ShardId};
 use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
@@ -196,7 +196,7 @@ impl TenantState {
         partition: usize,
         moving: Option<PartitionMove>,
     ) {
-        let tenant = &*cx.shared.tenant;
+        let tenant = cx.shared.tenant.api_name();
         let name = stream.name.escape_ascii();
         let from = stream.shards[partition];
         match moving {

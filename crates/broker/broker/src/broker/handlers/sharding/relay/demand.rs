@@ -1,10 +1,10 @@
 //! Starts and stops the relay from a partition to the home, and confirms subscriptions and bindings
 //! after its start.
 //!
-//! The home is the shard with the tenant's subscriptions and queues, and the demand says whether
-//! they need the records of a stream. An end is the state of one side of a relay. Its floor is the
-//! first offset that it keeps for the other side. A drain waits until the home has the present
-//! records of a partition.
+//! The demand says whether the subscriptions and queues at the home (see the glossary in
+//! `ARCHITECTURE.md`) need the records of a stream. An end is the state of one side of a relay. Its
+//! floor is the first offset that it keeps for the other side. A drain waits until the home has the
+//! present records of a partition.
 
 use broker_api::{ConnId, Reply, RequestError};
 use model::filter::Filter;
@@ -111,7 +111,7 @@ impl RelayHandler<'_> {
         if failed > 0 {
             tracing::warn!(
                 count = failed,
-                tenant = &*cx.shared.tenant,
+                tenant = cx.shared.tenant.api_name(),
                 "failed to change subscriptions, bindings or streams: the records of a stream have \
                  not arrived from its shard; check that every shard has a leader, and that no Kafka \
                  transaction stays open"
@@ -390,7 +390,7 @@ fn count_missed(cx: &RequestContext<'_>, log: LogId, records: u64) {
         && let Some(suppressed) = THROTTLE.admit(cx.now.unix_ms)
     {
         tracing::warn!(
-            tenant = &*cx.shared.tenant,
+            tenant = cx.shared.tenant.api_name(),
             log = log.0,
             records,
             suppressed,

@@ -267,7 +267,7 @@ fn log_lost_records(cx: &RequestContext<'_>, stream: &Stream, log: LogId, relay:
     };
     if !offsets.is_empty() {
         tracing::warn!(
-            tenant = &*cx.shared.tenant,
+            tenant = cx.shared.tenant.api_name(),
             stream = %String::from_utf8_lossy(&stream.name),
             ?offsets,
             "a stream was deleted {cause}; subscribers and queues may not get the records at these \
@@ -322,7 +322,7 @@ fn limit_backlog(cx: &RequestContext<'_>, log: LogId, relay: &RelayEnd, bounds: 
     let has_changed = forwarding.set_rejection(log, rejection);
     if has_changed && is_over {
         tracing::warn!(
-            tenant = &*cx.shared.tenant,
+            tenant = cx.shared.tenant.api_name(),
             shard = relay.peer.0,
             log = log.0,
             bytes = unsent_bytes,
