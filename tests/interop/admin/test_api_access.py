@@ -167,7 +167,7 @@ def test_audit_event_has_user_action_and_address(secured, admin):
 
 
 def test_audit_log_records_each_administrative_change(secured, admin):
-    last_number = admin.all("audit")[-1]["number"]
+    last_number = max((event["number"] for event in admin.all("audit")), default=0)
     retention = {"max_records": 5}
     for method, path, body in (
         ("PUT", "streams/seen", {"filters": ["seen/#"]}),
