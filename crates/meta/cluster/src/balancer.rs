@@ -13,7 +13,6 @@ use crate::message::{ControlRequest, OperationResult, Service};
 use crate::operation::OperationError;
 use crate::replicas;
 use crate::state::NodeState;
-use crate::stream::within;
 use crate::table::{Phase, ShardTable};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 
@@ -202,7 +201,10 @@ pub(crate) async fn transfer(
     let leader = known.leader.as_deref().ok_or(OperationError::NoLeader)?;
     let dialed = state.dial(leader, Service::Control).await;
     let mut stream = dialed.map_err(|_| OperationError::NoLeader)?;
-    let answer = within(SETTLE_TIMEOUT, stream.call(&ControlRequest::Transfer(shard, node))).await;
+    let answer = state
+        .runtime
+        .within(SETTLE_TIMEOUT, stream.call(&ControlRequest::Transfer(shard, node)))
+        .await;
     answer.map_err(|error| OperationError::Failed(format!("node \"{leader}\": {error}")))?
 }
 
@@ -212,8 +214,8 @@ pub(crate) async fn wait_for_view(
     is_met: impl Fn(&ClusterView) -> bool,
 ) -> bool {
     let mut view = state.view.subscribe();
-    let waiting = tokio::time::timeout(SETTLE_TIMEOUT, view.wait_for(|view| is_met(view)));
-    waiting.await.is_ok()
+    let waiting = state.runtime.timeout(SETTLE_TIMEOUT, view.wait_for(|view| is_met(view)));
+    waiting.await.is_some()
 }
 
 /// Adds a data shard or keeps the retiring one, and waits until it is active.

@@ -5,18 +5,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use consensus::{BoxFuture, Channel, Connection, Member, NodeId, Transport};
-use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio_rustls::TlsConnector;
 
 use crate::clocks::SystemClocks;
 use crate::level::{LEVELS, check_common};
 use crate::message::{Acceptance, ClusterId, Hello, Purpose, Service, Welcome};
 use crate::metrics::Counters;
-use crate::socket::Socket;
-use crate::stream::{PeerStream, within};
-use crate::tls::{self, SERVER_NAME};
+use crate::peer::{Connector, Peer};
+use crate::runtime::{Runtime, Tokio};
+use crate::tls;
 use crate::view::ClusterView;
 
 /// The longest time for the handshake with a node of another cluster.
@@ -30,7 +27,8 @@ pub(crate) struct Dialer {
     pub(crate) shard: u16,
     /// The first cluster that this node has founded or found. It connects to no other.
     pub(crate) cluster_id: Arc<OnceLock<ClusterId>>,
-    pub(crate) tls: TlsConnector,
+    pub(crate) connector: Connector,
+    pub(crate) runtime: Runtime,
     pub(crate) timeout: Duration,
     pub(crate) counters: Arc<Counters>,
     pub(crate) clocks: Arc<SystemClocks>,
@@ -46,7 +44,8 @@ impl Dialer {
             name: name.to_owned(),
             shard: 0,
             cluster_id: Arc::default(),
-            tls: tls.client.into(),
+            connector: Connector::Tls(tls.client.into()),
+            runtime: Runtime(Arc::new(Tokio::Caller)),
             timeout,
             counters: Arc::default(),
             clocks: Arc::default(),
@@ -62,13 +61,11 @@ impl Dialer {
         (reported_id == Some(replica_id)).then(|| node.address.clone())
     }
 
-    /// Connects to a node with TLS and exchanges the greetings, all within the timeout. Also
+    /// Connects to a node and exchanges the greetings, all within the timeout. Also
     /// records the clock in the node's greeting, from which the clock skew is measured.
-    pub(crate) async fn dial(&self, address: &str, service: Service) -> io::Result<PeerStream> {
+    pub(crate) async fn dial(&self, address: &str, service: Service) -> io::Result<Peer> {
         let dialing = Box::pin(async {
-            let socket = Socket::new(TcpStream::connect(address).await?)?;
-            let server_name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
-            let mut stream = PeerStream::new(self.tls.connect(server_name, socket).await?);
+            let mut stream = self.connector.connect(address).await?;
 
             let cluster_id = self.cluster_id.get().copied();
             let asked = Instant::now();
@@ -83,11 +80,11 @@ impl Dialer {
             if name != self.name {
                 self.clocks.record(&name, clock, asked);
             }
-            stream.peer_name = name;
+            stream.name = name;
             Ok(stream)
         });
 
-        within(self.timeout, dialing).await.map_err(|error| {
+        self.runtime.within(self.timeout, dialing).await.map_err(|error| {
             let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
             let advice = if is_tls { "; check that both nodes have the same secret" } else { "" };
             io::Error::new(error.kind(), format!("failed to connect to {address}: {error}{advice}"))
@@ -139,6 +136,7 @@ impl OtherClusterDialer {
     ///
     /// Fails if the node does not accept the connection in time.
     pub async fn connect(&self, address: &str) -> io::Result<Connection> {
-        Ok(self.0.dial(address, Service::Handler(Purpose::OtherCluster, 0)).await?.into_frames())
+        let peer = self.0.dial(address, Service::Handler(Purpose::OtherCluster, 0)).await?;
+        Ok(peer.into_stream()?.into_frames())
     }
 }

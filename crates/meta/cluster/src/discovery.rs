@@ -11,14 +11,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{sleep, timeout};
-
 use crate::message::{ControlRequest, ReportAnswer, Service};
+use crate::peer::Peer;
 use crate::removal::REMOVED;
+use crate::runtime::TaskGuard;
 use crate::shard_view::ShardView;
 use crate::state::{NodeState, lock};
-use crate::stream::{PeerStream, within};
 use crate::view::{ClusterView, ReplicaRole};
 
 /// The largest number of addresses that are remembered from the answers of other nodes.
@@ -27,8 +25,7 @@ const HINTS_MAX: usize = 64;
 /// Runs a [`probe`] task for each known address of another node, and stops those of obsolete
 /// addresses. It also refreshes this node's view of the cluster, unless a leader sends the view.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let mut tasks = JoinSet::new();
-    let mut probes = BTreeMap::<String, AbortHandle>::new();
+    let mut probes = BTreeMap::<String, TaskGuard>::new();
     let mut leadership = state.leadership.clone();
     loop {
         leadership.mark_unchanged();
@@ -40,21 +37,17 @@ pub(crate) async fn run(state: Arc<NodeState>) {
         }
 
         let addresses = addresses(&state, &view);
-        for (_, obsolete) in probes.extract_if(.., |address, _| !addresses.contains(address)) {
-            obsolete.abort();
-        }
+        probes.retain(|address, _| addresses.contains(address));
         for address in addresses {
             let probe = probe(state.clone(), address.clone());
-            probes.entry(address).or_insert_with(|| tasks.spawn(probe));
+            probes.entry(address).or_insert_with(|| state.runtime.spawn_guarded(probe));
         }
-        // Join the aborted tasks, because the set keeps them until then.
-        while tasks.try_join_next().is_some() {}
 
         let interval =
             if view.leader.is_some() { state.until_tick() } else { state.timing.retry() };
-        if let Ok(Err(_)) = timeout(interval, leadership.changed()).await {
+        if let Some(Err(_)) = state.runtime.timeout(interval, leadership.changed()).await {
             // The channel is closed and returns at once, so the loop needs another delay.
-            sleep(interval).await;
+            state.runtime.sleep(interval).await;
         }
     }
 }
@@ -129,8 +122,8 @@ async fn probe(state: Arc<NodeState>, address: String) {
         }
         // A request for a refresh ends the wait early, but only for the reports to the leader.
         match following {
-            Some(_) => drop(timeout(interval, state.refresh.notified()).await),
-            None => sleep(interval).await,
+            Some(_) => drop(state.runtime.timeout(interval, state.refresh.notified()).await),
+            None => state.runtime.sleep(interval).await,
         }
     }
 }
@@ -154,13 +147,16 @@ fn on_unreachable(state: &NodeState, address: &str, error: &io::Error, last_erro
 async fn report(
     state: &NodeState,
     address: &str,
-    stream: &mut Option<PeerStream>,
+    stream: &mut Option<Peer>,
 ) -> io::Result<ReportAnswer> {
     let stream = match stream {
         Some(stream) => stream,
         None => stream.insert(state.dialer.dial(address, Service::Control).await?),
     };
-    within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
+    state
+        .runtime
+        .within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report())))
+        .await
 }
 
 /// Applies another node's answer to this node's report. If it is from the current leader, this node

@@ -16,6 +16,8 @@
 //! removal       the replicas that must not join again
 //! state         what the tasks of a node share
 //! dialer        opens connections
+//! peer          a connection on TLS, or on the network of a simulation
+//! runtime       tasks, timers and random numbers, from tokio or from a simulation
 //! clocks        compares the system clock with those of the other nodes
 //! registry      the last report of each node
 //! health        readiness, safe stops and the connectivity of leaders (ADR 117)
@@ -47,11 +49,13 @@ mod numbers;
 mod operation;
 mod operations;
 mod other_leader;
+mod peer;
 mod raft_threads;
 mod reachability;
 mod registry;
 mod removal;
 mod replicas;
+mod runtime;
 mod shard_storage;
 mod shard_view;
 mod socket;
@@ -71,9 +75,11 @@ pub use health::{QuorumRisk, check_replicas, check_stoppable, critical_zones};
 pub use message::Purpose;
 pub use message::fuzz_frame;
 pub use metrics::NodeMetrics;
-pub use node::{Node, NodeOptions, StartError};
+pub use node::{Node, NodeOptions, StartError, SystemOptions};
 pub use operation::{Operation, OperationError};
 pub use other_leader::await_other_leader;
+pub use peer::Network;
+pub use runtime::Executor;
 pub use shard_storage::ShardStorage;
 pub use shard_view::{ReplicaReport, ShardLoad, ShardMember, ShardView};
 pub use stream::PeerStream;

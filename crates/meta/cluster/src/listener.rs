@@ -16,10 +16,11 @@ use crate::message::{
     Acceptance, ControlRequest, Hello, OperationResult, Purpose, Report, ReportAnswer, Service,
     Welcome,
 };
+use crate::peer::Peer;
 use crate::removal::{REMOVED, is_removed};
 use crate::socket::Socket;
 use crate::state::{NodeState, lock};
-use crate::stream::{PeerStream, within};
+use crate::stream::PeerStream;
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::{operations, replicas};
 
@@ -91,21 +92,9 @@ impl Acceptor {
         }
     }
 
-    /// Returns the connection and the requested service, or `None` if this node has refused it.
-    async fn handshake(&self, tcp: TcpStream) -> io::Result<Option<(PeerStream, Service)>> {
-        let mut stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
-        let hello: Hello = stream.receive().await?;
-        if let Err(reason) =
-            check_common((&hello.name, hello.levels), (&self.state.own.name, LEVELS))
-        {
-            stream.send(&Welcome::Err(reason.clone())).await?;
-            return Err(io::Error::other(reason));
-        }
-
-        let welcome = welcome(&self.state, &hello);
-        stream.send(&welcome).await?;
-        stream.peer_name = hello.name;
-        if welcome.is_ok() { Ok(Some((stream, hello.service))) } else { Ok(None) }
+    async fn handshake(&self, tcp: TcpStream) -> io::Result<Option<(Peer, Service)>> {
+        let stream = PeerStream::new(self.tls.accept(Socket::new(tcp)?).await?);
+        exchange_greetings(&self.state, stream.into()).await
     }
 
     /// Completes the handshake, and passes the connection to the service that the peer requests.
@@ -118,30 +107,65 @@ impl Acceptor {
         let handshake = Box::pin(self.handshake(tcp));
 
         let accepted = tokio::select! {
-            accepted = within(HANDSHAKE_TIMEOUT, handshake) => accepted,
+            biased;
+            accepted = self.state.runtime.within(HANDSHAKE_TIMEOUT, handshake) => accepted,
             _ = evicted => Err(io::Error::other("too many handshakes are in progress")),
         };
 
-        let state = &self.state;
         match accepted {
             // This node has refused the service. Log nothing here, because the peer logs the
             // reason.
             Ok(None) => {}
-            Ok(Some((stream, Service::Control))) => drop(Box::pin(answer(state, stream)).await),
-            Ok(Some((stream, Service::Raft(id, _)))) => {
-                if let Some(shard) = state.any_shard(id) {
-                    let connection = stream.into_raft_connection(&state.dialer.counters);
-                    state.threads.of(id).spawn(async move { shard.serve(connection).await });
-                }
-            }
-            Ok(Some((mut stream, Service::Handler(purpose, shard)))) => {
-                stream.shard = shard;
-                let handler = lock(&state.handlers).get(&purpose).cloned();
-                if let Some(handler) = handler {
-                    handler(stream);
-                }
-            }
+            Ok(Some((stream, service))) => dispatch(&self.state, stream, service).await,
             Err(error) => self.reject(peer, &error.to_string()),
+        }
+    }
+}
+
+/// Serves a connection that has not arrived on the cluster port.
+pub(crate) async fn serve_connection(state: Arc<NodeState>, stream: Peer) {
+    match state.runtime.within(HANDSHAKE_TIMEOUT, exchange_greetings(&state, stream)).await {
+        Ok(None) => {}
+        Ok(Some((stream, service))) => dispatch(&state, stream, service).await,
+        Err(error) => tracing::debug!("rejected a connection: {error}"),
+    }
+}
+
+/// Returns the connection and the requested service, or `None` if this node has refused it.
+async fn exchange_greetings(
+    state: &NodeState,
+    mut stream: Peer,
+) -> io::Result<Option<(Peer, Service)>> {
+    let hello: Hello = stream.receive().await?;
+    if let Err(reason) = check_common((&hello.name, hello.levels), (&state.own.name, LEVELS)) {
+        stream.send(&Welcome::Err(reason.clone())).await?;
+        return Err(io::Error::other(reason));
+    }
+
+    let welcome = welcome(state, &hello);
+    stream.send(&welcome).await?;
+    stream.name = hello.name;
+    if welcome.is_ok() { Ok(Some((stream, hello.service))) } else { Ok(None) }
+}
+
+/// Passes an accepted connection to its service.
+async fn dispatch(state: &NodeState, stream: Peer, service: Service) {
+    match service {
+        Service::Control => drop(Box::pin(answer(state, stream)).await),
+        Service::Raft(id, _) => {
+            if let Some(shard) = state.any_shard(id) {
+                let connection = stream.into_raft_connection(&state.dialer.counters);
+                state.runtime.spawn_for_shard(id, async move { shard.serve(connection).await });
+            }
+        }
+        Service::Handler(purpose, shard) => {
+            let handler = lock(&state.handlers).get(&purpose).cloned();
+            if let Some(handler) = handler
+                && let Ok(mut stream) = stream.into_stream()
+            {
+                stream.shard = shard;
+                handler(stream);
+            }
         }
     }
 }
@@ -187,7 +211,7 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
 }
 
 /// Answers control messages until the connection ends.
-async fn answer(state: &NodeState, mut stream: PeerStream) -> io::Result<()> {
+async fn answer(state: &NodeState, mut stream: Peer) -> io::Result<()> {
     loop {
         match stream.receive().await? {
             ControlRequest::Report(report) => stream.send(&answer_report(state, report)).await?,

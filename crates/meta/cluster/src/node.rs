@@ -6,9 +6,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use consensus::{Leadership, Shard, ShardError, ShardOptions, Timing};
+use consensus::{Connection, Leadership, Shard, ShardError, ShardOptions, Timing};
 use storage::replica::Replica;
-use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -17,8 +16,10 @@ use crate::dialer::Dialer;
 use crate::message::{Purpose, Service};
 use crate::metrics::NodeMetrics;
 use crate::operation::{Operation, OperationError};
+use crate::peer::{Connector, Network};
 use crate::raft_threads::RaftThreads;
 use crate::registry::{LossTimer, Registry};
+use crate::runtime::{Executor, Runtime, Tokio};
 use crate::shard_storage::ShardStorage;
 use crate::shard_view::ShardLoad;
 use crate::state::{NodeState, lock};
@@ -36,14 +37,10 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct NodeOptions {
     /// The name of the node, which must be unique in the cluster.
     pub name: String,
-    /// The listening socket of the cluster port.
-    pub listener: std::net::TcpListener,
     /// The address at which the other nodes reach that port, as `host:port`.
     pub advertise: String,
     /// The cluster addresses of some nodes. They can include this one.
     pub peers: Vec<String>,
-    /// The secrets that peers can know. This node proves that it knows the first.
-    pub secrets: Vec<String>,
     /// The components that the node runs.
     pub roles: Roles,
     /// The zone of the node, or empty if it has none.
@@ -65,14 +62,28 @@ pub struct NodeOptions {
     /// The time after which this node, while it leads shard 0, replaces the replicas of a silent node,
     /// and a replica that is stuck.
     pub replace_after: Option<Duration>,
+}
+
+impl fmt::Debug for NodeOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeOptions").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// The port and the threads of a [`Node`].
+pub struct SystemOptions {
+    /// The listening socket of the cluster port.
+    pub listener: std::net::TcpListener,
+    /// The secrets that peers can know. This node proves that it knows the first.
+    pub secrets: Vec<String>,
     /// The highest number of threads that run Raft groups. There is always one.
     pub raft_threads: u16,
 }
 
 /// Omits the secrets.
-impl fmt::Debug for NodeOptions {
+impl fmt::Debug for SystemOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeOptions").field("name", &self.name).finish_non_exhaustive()
+        f.debug_struct("SystemOptions").field("listener", &self.listener).finish_non_exhaustive()
     }
 }
 
@@ -97,7 +108,6 @@ type Thread = (oneshot::Sender<()>, JoinHandle<()>);
 #[derive(Clone)]
 pub struct Node {
     state: Arc<NodeState>,
-    runtime: Handle,
     thread: Arc<Mutex<Option<Thread>>>,
     /// Keeps the channel of a node without a replica open.
     _never_leads: watch::Sender<Option<Leadership>>,
@@ -115,9 +125,9 @@ impl Node {
     /// # Errors
     ///
     /// Returns [`StartError`].
-    pub fn start(options: NodeOptions) -> Result<Self, StartError> {
+    pub fn start(options: NodeOptions, system: SystemOptions) -> Result<Self, StartError> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
+        let threads = Arc::new(RaftThreads::new(runtime.handle().clone(), system.raft_threads));
         // A node without a replica of shard 0 watches this channel, which never announces a
         // leadership. The handle keeps the sender, so that the channel stays open.
         let never_leads = watch::Sender::new(None);
@@ -126,29 +136,49 @@ impl Node {
         let no_leadership = never_leads.subscribe();
 
         let thread = std::thread::Builder::new().name("cluster".to_owned()).spawn(move || {
-            let stopped_state = runtime.block_on(async {
-                let result = start_tasks(options, no_leadership).await;
+            runtime.block_on(async {
+                let result = start_on_port(options, system, threads.clone(), no_leadership).await;
                 let running = result.as_ref().ok().cloned();
                 let _ = start_result.send(result);
-                let state = running?;
+                let Some(state) = running else { return };
 
                 // The signal is the drop of the sender, so the result is always an error.
                 let _ = stopped.await;
                 leave(&state).await;
-                Some(state)
             });
 
             // Stop the Raft threads outside `block_on`, because a task cannot shut down a runtime.
-            if let Some(state) = stopped_state {
-                state.threads.shut_down();
-            }
+            threads.shut_down();
             // Do not wait for blocking tasks, because a name lookup could delay the shutdown.
             runtime.shutdown_background();
         })?;
 
         let state = started.recv().map_err(io::Error::other)??;
         let thread = Arc::new(Mutex::new(Some((stop, thread))));
-        Ok(Self { state, runtime: handle, thread, _never_leads: never_leads })
+        Ok(Self { state, thread, _never_leads: never_leads })
+    }
+
+    /// Starts a node without threads and without a port, as a simulation needs it. The node runs
+    /// until the executor drops its tasks. It has no connections for handlers.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`StartError`].
+    pub async fn start_on(
+        options: NodeOptions,
+        executor: Arc<dyn Executor>,
+        network: Arc<dyn Network>,
+    ) -> Result<Self, StartError> {
+        let never_leads = watch::Sender::new(None);
+        let connector = Connector::Frames(network);
+        let state =
+            start_tasks(options, Runtime(executor), connector, never_leads.subscribe()).await?;
+        Ok(Self { state, thread: Arc::default(), _never_leads: never_leads })
+    }
+
+    /// Serves a connection that another node has opened on its [`Network`].
+    pub fn accept(&self, connection: Connection) {
+        self.state.runtime.spawn(listener::serve_connection(self.state.clone(), connection.into()));
     }
 
     /// Returns the name of this node.
@@ -217,7 +247,7 @@ impl Node {
         let follows = view.borrow_and_update().leader.as_ref().is_some_and(|it| it != self.name());
         self.state.report_soon();
         if follows {
-            let _ = tokio::time::timeout(REPORT_TIMEOUT, view.changed()).await;
+            let _ = self.state.runtime.timeout(REPORT_TIMEOUT, view.changed()).await;
         }
     }
 
@@ -265,8 +295,11 @@ impl Node {
     /// Returns [`OperationError`].
     pub async fn execute(&self, operation: Operation) -> Result<(), OperationError> {
         let state = self.state.clone();
-        let task = self.runtime.spawn(async move { operations::execute(&state, operation).await });
-        task.await.map_err(|_| OperationError::Failed("the node is shutting down".to_owned()))?
+        let task =
+            self.state.runtime.spawn(async move { operations::execute(&state, operation).await });
+        task.join()
+            .await
+            .ok_or_else(|| OperationError::Failed("the node is shutting down".to_owned()))?
     }
 
     /// Makes one attempt to connect to the leader of a shard. The stream belongs to the caller's runtime.
@@ -275,7 +308,7 @@ impl Node {
     ///
     /// Returns an error if no leader is known, or if it does not accept the connection.
     pub async fn connect_to_leader(&self, purpose: Purpose, shard: u16) -> io::Result<PeerStream> {
-        self.state.dial_leader(shard, Service::Handler(purpose, shard)).await
+        self.state.dial_leader(shard, Service::Handler(purpose, shard)).await?.into_stream()
     }
 
     /// Makes one attempt to connect to a shard on a node. The stream belongs to the caller's runtime.
@@ -289,7 +322,7 @@ impl Node {
         purpose: Purpose,
         shard: u16,
     ) -> io::Result<PeerStream> {
-        self.state.dial(node_name, Service::Handler(purpose, shard)).await
+        self.state.dial(node_name, Service::Handler(purpose, shard)).await?.into_stream()
     }
 
     /// Sets the receiver of connections. It runs on the thread of the node and must not block.
@@ -316,9 +349,10 @@ async fn start_meta_shard(
     timing: Timing,
 ) -> Result<Shard, StartError> {
     dialer.clocks.set_trusted(replica.clocks().wall_ms);
-    let new_id = getrandom::u64().map_err(io::Error::other)?;
+    let new_id = dialer.runtime.random()?;
     let transport = Arc::new(dialer.clone());
-    let shard = Shard::start(ShardOptions { replica, transport, timing, new_id }).await?;
+    let options = ShardOptions { replica, transport, timing, new_id };
+    let shard = dialer.runtime.start_shard(0, options).await?;
 
     if let Err(error) = shard.check_owner(&dialer.name) {
         shard.shutdown().await;
@@ -330,17 +364,34 @@ async fn start_meta_shard(
     Ok(shard)
 }
 
+/// Starts the tasks of a node on its threads, and accepts connections on the cluster port.
+async fn start_on_port(
+    options: NodeOptions,
+    system: SystemOptions,
+    threads: Arc<RaftThreads>,
+    no_leadership: watch::Receiver<Option<Leadership>>,
+) -> Result<Arc<NodeState>, StartError> {
+    let tls =
+        tls::configs(&system.secrets).map_err(|error| StartError::Secret(error.to_string()))?;
+    system.listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(system.listener)?;
+
+    let runtime = Runtime(Arc::new(Tokio::Threads(threads)));
+    let connector = Connector::Tls(tls.client.into());
+    let state = start_tasks(options, runtime, connector, no_leadership).await?;
+    state.runtime.spawn(listener::run(state.clone(), listener, tls.server.into()));
+    Ok(state)
+}
+
 /// Creates the state of a node and spawns its tasks. A node without a replica of shard 0 uses
 /// `no_leadership`, which always holds `None`.
 async fn start_tasks(
     options: NodeOptions,
+    runtime: Runtime,
+    connector: Connector,
     no_leadership: watch::Receiver<Option<Leadership>>,
 ) -> Result<Arc<NodeState>, StartError> {
-    let NodeOptions { name, listener, advertise, peers, roles, timing, replica, .. } = options;
-    let tls =
-        tls::configs(&options.secrets).map_err(|error| StartError::Secret(error.to_string()))?;
-    listener.set_nonblocking(true)?;
-    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let NodeOptions { name, advertise, peers, roles, timing, replica, .. } = options;
 
     let view = watch::Sender::default();
     let dialer = Dialer {
@@ -348,7 +399,8 @@ async fn start_tasks(
         name: name.clone(),
         shard: 0,
         cluster_id: Arc::new(OnceLock::new()),
-        tls: tls.client.into(),
+        connector,
+        runtime: runtime.clone(),
         timeout: timing.lease(),
         counters: Arc::default(),
         clocks: Arc::default(),
@@ -373,7 +425,7 @@ async fn start_tasks(
         own,
         timing,
         dialer,
-        threads: RaftThreads::new(Handle::current(), options.raft_threads),
+        runtime,
         leadership: shard.as_ref().map_or(no_leadership, Shard::leadership),
         shard,
         replica,
@@ -404,16 +456,15 @@ async fn start_tasks(
             state.adopt_table(&table);
         }
         let stored = storage.list()?;
-        tokio::spawn(replicas::run(state.clone(), storage, stored));
-        tokio::spawn(balancer::run(state.clone()));
+        state.runtime.spawn(replicas::run(state.clone(), storage, stored));
+        state.runtime.spawn(balancer::run(state.clone()));
     }
 
     state.publish_own_view();
-    tokio::spawn(listener::run(state.clone(), listener, tls.server.into()));
-    tokio::spawn(discovery::run(state.clone()));
-    tokio::spawn(reachability::run(state.clone()));
+    state.runtime.spawn(discovery::run(state.clone()));
+    state.runtime.spawn(reachability::run(state.clone()));
     if state.shard.is_some() {
-        tokio::spawn(membership::run(state.clone()));
+        state.runtime.spawn(membership::run(state.clone()));
     }
     Ok(state)
 }
@@ -473,5 +524,5 @@ async fn announce_stop(state: &NodeState) {
         is_from_leader && view.node(name).is_some_and(|own| own.serving.is_stopping)
     };
     let mut view = state.view.subscribe();
-    drop(tokio::time::timeout(REPORT_TIMEOUT, view.wait_for(is_announced)).await);
+    drop(state.runtime.timeout(REPORT_TIMEOUT, view.wait_for(is_announced)).await);
 }

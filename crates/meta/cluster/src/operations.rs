@@ -11,7 +11,6 @@ use crate::message::{ControlRequest, OperationResult, ReportAnswer, Service};
 use crate::operation::{Operation, OperationError};
 use crate::removal;
 use crate::state::{NodeState, lock, member_of};
-use crate::stream::within;
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 use crate::zones::SAFE_VOTERS;
 
@@ -81,7 +80,7 @@ async fn pass_to_leader(state: &NodeState, operation: Operation) -> OperationRes
             state.refresh.notify_waiters();
             return result;
         }
-        tokio::time::sleep(state.timing.retry()).await;
+        state.runtime.sleep(state.timing.retry()).await;
     }
 }
 
@@ -89,13 +88,16 @@ async fn forward(state: &NodeState, operation: &Operation) -> OperationResult {
     let dialed = state.dial_leader(0, Service::Control).await;
     let mut stream = dialed.map_err(|_| OperationError::NoLeader)?;
     let request = ControlRequest::Execute(operation.clone());
-    let answer = within(ANSWER_TIMEOUT, stream.call(&request)).await;
+    let answer = state.runtime.within(ANSWER_TIMEOUT, stream.call(&request)).await;
     answer.map_err(|error| failed(format!("the leader has not answered: {error}")))?
 }
 
 async fn ask(state: &NodeState, address: &str) -> std::io::Result<ReportAnswer> {
     let mut stream = state.dialer.dial(address, Service::Control).await?;
-    within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report()))).await
+    state
+        .runtime
+        .within(state.timing.lease(), stream.call(&ControlRequest::Report(state.report())))
+        .await
 }
 
 /// Checks before the initialization that no peer belongs to a cluster, so that a node that has lost
@@ -138,7 +140,7 @@ async fn check_peers(state: &NodeState) -> OperationResult {
                 Vec::from_iter(unanswered_peers).join(", ")
             ));
         }
-        tokio::time::sleep(state.timing.retry()).await;
+        state.runtime.sleep(state.timing.retry()).await;
     }
 }
 
@@ -154,8 +156,8 @@ async fn initialize(state: &NodeState) -> OperationResult {
     }
     check_peers(state).await?;
 
-    let mut fresh = [0; 16];
-    getrandom::fill(&mut fresh).map_err(failed)?;
+    let random_half = || state.runtime.random().map(u128::from).map_err(failed);
+    let fresh = (random_half()? << 64 | random_half()?).to_be_bytes();
     let cluster_id = *state.dialer.cluster_id.get_or_init(|| fresh);
     shard.initialize(u128::from_be_bytes(cluster_id), member_of(&state.own)).await?;
     tracing::info!("founded a cluster");
@@ -186,8 +188,11 @@ async fn join(state: &NodeState, address: String) -> OperationResult {
 async fn await_leader(state: &NodeState) -> OperationResult {
     let mut view = state.view.subscribe();
     let waiting =
-        tokio::time::timeout(leader_timeout(state), view.wait_for(|view| view.leader.is_some()));
-    waiting.await.map(drop).map_err(|_| failed("no leader has answered yet; the node keeps trying"))
+        state.runtime.timeout(leader_timeout(state), view.wait_for(|view| view.leader.is_some()));
+    waiting
+        .await
+        .map(drop)
+        .ok_or_else(|| failed("no leader has answered yet; the node keeps trying"))
 }
 
 /// Executes an operation that concerns the cluster.
@@ -258,7 +263,7 @@ async fn change_meta_when_ready(state: &NodeState, operation: &Operation) -> Ope
         if !matches!(result, Err(OperationError::Pending(_))) || began.elapsed() >= SETTLE_TIMEOUT {
             return result;
         }
-        tokio::time::sleep(state.timing.election_timeout).await;
+        state.runtime.sleep(state.timing.election_timeout).await;
     }
 }
 
@@ -337,7 +342,7 @@ impl Leader<'_> {
         self.state.report_soon();
         let mut view = self.state.view.subscribe();
         let is_reported = view.wait_for(|view| view.node(name).is_some_and(|it| it.is_draining));
-        drop(tokio::time::timeout(self.state.timing.lease(), is_reported).await);
+        drop(self.state.runtime.timeout(self.state.timing.lease(), is_reported).await);
         Ok(())
     }
 
@@ -347,7 +352,7 @@ impl Leader<'_> {
         // Wait for one round of heartbeats, and treat the members that have not answered in it as
         // offline. A node that has just failed would otherwise still count as in sync.
         let interval = self.state.timing.heartbeat_round();
-        tokio::time::sleep(interval).await;
+        self.state.runtime.sleep(interval).await;
         self.check_known(name)?;
 
         let status = self.shard.status();
@@ -377,7 +382,11 @@ impl Leader<'_> {
         let dialed = self.state.dial(name, Service::Control).await;
         let mut stream = dialed.or_else(|error| refused(error.to_string()))?;
         let request = ControlRequest::SetDraining(is_draining);
-        within(self.state.timing.lease(), stream.call(&request)).await.map_err(failed)?
+        self.state
+            .runtime
+            .within(self.state.timing.lease(), stream.call(&request))
+            .await
+            .map_err(failed)?
     }
 
     /// Hands over if the node to remove is this one. The caller then asks the next leader.

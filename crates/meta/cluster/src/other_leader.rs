@@ -10,7 +10,6 @@ use consensus::Timing;
 
 use crate::dialer::Dialer;
 use crate::message::{ControlRequest, Service};
-use crate::stream::within;
 
 /// Observes the leader of a shard.
 #[derive(Debug)]
@@ -62,5 +61,5 @@ pub fn await_other_leader(
 
 async fn ask(dialer: &Dialer, address: &str) -> io::Result<Option<String>> {
     let mut stream = dialer.dial(address, Service::Control).await?;
-    within(dialer.timeout, stream.call(&ControlRequest::Leader)).await
+    dialer.runtime.within(dialer.timeout, stream.call(&ControlRequest::Leader)).await
 }

@@ -8,18 +8,16 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use tokio::task::JoinSet;
-
 use crate::message::{ControlRequest, Service};
+use crate::peer::Peer;
 use crate::state::{NodeState, lock};
-use crate::stream::{PeerStream, within};
 use crate::view::{ClusterView, NodeView, ReplicaRole};
 
 /// Tests the connections once per election timeout, and reports those that fail.
 pub(crate) async fn run(state: Arc<NodeState>) {
-    let mut streams = BTreeMap::<String, PeerStream>::new();
+    let mut streams = BTreeMap::<String, Peer>::new();
     loop {
-        tokio::time::sleep(state.until_tick()).await;
+        state.runtime.sleep(state.until_tick()).await;
         let view = state.current_view();
         // Forget the clocks of the nodes that have left. Do so only while there is a leader,
         // because the view can otherwise lack nodes that still exist.
@@ -40,15 +38,14 @@ pub(crate) async fn run(state: Arc<NodeState>) {
 async fn ping_replicas(
     state: &Arc<NodeState>,
     view: &ClusterView,
-    streams: &mut BTreeMap<String, PeerStream>,
+    streams: &mut BTreeMap<String, Peer>,
 ) -> Vec<String> {
     let is_tested =
         |node: &&NodeView| node.replica != ReplicaRole::None && node.name != state.own.name;
-    let mut pings = JoinSet::new();
+    let mut pings = Vec::new();
     for NodeView { name, address, .. } in view.nodes.iter().filter(is_tested) {
         let pinging = ping(state.clone(), address.clone(), streams.remove(name));
-        let name = name.clone();
-        pings.spawn(async move { (name, pinging.await) });
+        pings.push((name.clone(), state.runtime.spawn(pinging)));
     }
     // The remaining connections belong to nodes that are no longer tested.
     streams.clear();
@@ -59,11 +56,11 @@ async fn ping_replicas(
         !view.shards.is_empty() && view.node(name).is_some_and(|node| node.roles.engine)
     };
     let mut unreachable = Vec::new();
-    for (name, result) in pings.join_all().await {
-        match result {
-            Ok(stream) => drop(streams.insert(name, stream)),
-            Err(_) if can_lead(&name) => unreachable.push(name),
-            Err(_) => {}
+    for (name, task) in pings {
+        match task.join().await.and_then(Result::ok) {
+            Some(stream) => drop(streams.insert(name, stream)),
+            None if can_lead(&name) => unreachable.push(name),
+            None => {}
         }
     }
 
@@ -72,11 +69,7 @@ async fn ping_replicas(
 }
 
 /// Asks a node for its clock, and returns the connection for the next test.
-async fn ping(
-    state: Arc<NodeState>,
-    address: String,
-    stream: Option<PeerStream>,
-) -> io::Result<PeerStream> {
+async fn ping(state: Arc<NodeState>, address: String, stream: Option<Peer>) -> io::Result<Peer> {
     let pinging = async {
         let mut stream = match stream {
             Some(stream) => stream,
@@ -84,8 +77,8 @@ async fn ping(
         };
         let asked = Instant::now();
         let clock = stream.call(&ControlRequest::Ping).await?;
-        state.dialer.clocks.record(&stream.peer_name, clock, asked);
+        state.dialer.clocks.record(&stream.name, clock, asked);
         Ok(stream)
     };
-    within(state.timing.lease(), Box::pin(pinging)).await
+    state.runtime.within(state.timing.lease(), Box::pin(pinging)).await
 }

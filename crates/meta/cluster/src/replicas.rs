@@ -20,8 +20,6 @@ use std::time::{Duration, Instant};
 
 use consensus::{MemberStatus, NodeId, Shard, ShardError, ShardOptions, ShardStatus};
 use storage::replica::Replica;
-use tokio::task::{JoinHandle, spawn_blocking};
-use tokio::time::{sleep, timeout};
 
 use crate::dialer::Dialer;
 use crate::health::Isolation;
@@ -29,6 +27,7 @@ use crate::membership::{Step, next_step};
 use crate::message::{OperationResult, Report};
 use crate::operation::OperationError;
 use crate::other_leader::OtherLeader;
+use crate::runtime::Task;
 use crate::shard_storage::ShardStorage;
 use crate::state::{NodeState, lock, member_of};
 use crate::table::{Phase, ShardPlan};
@@ -45,31 +44,33 @@ pub(crate) async fn run(state: Arc<NodeState>, storage: Arc<dyn ShardStorage>, m
     let cluster_id = wait_for_cluster_id(&state).await;
 
     let mut tables = state.table.subscribe();
-    let mut tasks = BTreeMap::<u16, JoinHandle<()>>::new();
+    let mut tasks = BTreeMap::<u16, Task<()>>::new();
     let mut saved_version = 0;
     loop {
         let table = tables.borrow_and_update().clone();
         ids.extend(table.plans().filter(|plan| plan.includes(&state.own.name)).map(|plan| plan.id));
-        tasks.retain(|_, task| !task.is_finished());
+        tasks.retain(|_, task| !task.has_ended());
         for id in ids.drain(..) {
             // Give each shard its own group id, which the replica stores. That reveals a directory
             // that was moved to another shard's place.
             let group = cluster_id ^ u128::from(id);
             let task = ReplicaTask { state: state.clone(), storage: storage.clone(), id, group };
-            tasks.entry(id).or_insert_with(|| state.threads.of(id).spawn(task.run()));
+            tasks.entry(id).or_insert_with(|| state.runtime.spawn_for_shard(id, task.run()));
         }
 
         if table.version != saved_version {
             saved_version = table.version;
             let storage = storage.clone();
-            if let Err(error) = blocking(move || storage.save_table(&table.encode())).await {
+            if let Err(error) =
+                state.runtime.blocking(move || storage.save_table(&table.encode())).await
+            {
                 tracing::warn!(%error, "failed to store this node's copy of the list of shards");
             }
         }
 
         // Repeat after a delay even if the table is unchanged. A replica that was planned again
         // during its deletion needs a new task once the old one has ended.
-        let _ = timeout(RETRY_DELAY, tables.changed()).await;
+        let _ = state.runtime.timeout(RETRY_DELAY, tables.changed()).await;
     }
 }
 
@@ -78,15 +79,9 @@ async fn wait_for_cluster_id(state: &NodeState) -> u128 {
     loop {
         match state.dialer.cluster_id.get() {
             Some(id) => return u128::from_be_bytes(*id),
-            None => sleep(state.timing.retry()).await,
+            None => state.runtime.sleep(state.timing.retry()).await,
         }
     }
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// A plan that the leader has carried out, although its last change may not be committed yet.
@@ -132,6 +127,7 @@ impl ReplicaTask {
             }
         };
         tokio::select! {
+            biased;
             () = publish => {}
             () = self.follow_plan(&shard) => {}
         }
@@ -141,7 +137,7 @@ impl ReplicaTask {
         shard.shutdown().await;
 
         let storage = self.storage.clone();
-        let removing = blocking(move || {
+        let removing = state.runtime.blocking(move || {
             replica.close();
             storage.remove(id)
         });
@@ -169,13 +165,13 @@ impl ReplicaTask {
             if has_other_leader && is_damaged {
                 tracing::error!(shard = id, "{error}; copying the shard from its leader");
                 let storage = self.storage.clone();
-                if let Err(failure) = blocking(move || storage.set_aside(id)).await {
+                if let Err(failure) = state.runtime.blocking(move || storage.set_aside(id)).await {
                     error = failure;
                 }
             }
 
             self.set_fault(Some(error.to_string()));
-            sleep(RETRY_DELAY).await;
+            state.runtime.sleep(RETRY_DELAY).await;
         }
     }
 
@@ -193,11 +189,15 @@ impl ReplicaTask {
     async fn open(&self) -> io::Result<(Shard, Arc<dyn Replica>)> {
         let storage = self.storage.clone();
         let id = self.id;
-        let replica = blocking(move || storage.open(id)).await?;
+        let replica = self.state.runtime.blocking(move || storage.open(id)).await?;
         let started = self.start(replica.clone()).await;
         if started.is_err() {
             let replica = replica.clone();
-            let _ = spawn_blocking(move || replica.close()).await;
+            let close = move || {
+                replica.close();
+                Ok(())
+            };
+            let _ = self.state.runtime.blocking(close).await;
         }
         Ok((started?, replica))
     }
@@ -210,9 +210,10 @@ impl ReplicaTask {
             replica,
             transport: Arc::new(Dialer { shard: self.id, ..self.state.dialer.clone() }),
             timing: self.state.timing,
-            new_id: getrandom::u64().map_err(io::Error::other)?,
+            new_id: self.state.runtime.random()?,
         };
-        let shard = Shard::start(options).await.map_err(io::Error::other)?;
+        let started = self.state.runtime.start_shard(self.id, options).await;
+        let shard = started.map_err(io::Error::other)?;
 
         let joined = match shard.cluster_id() {
             None if !has_data => shard.join(self.group).await.map_err(io::Error::other),

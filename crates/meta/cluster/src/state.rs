@@ -15,8 +15,9 @@ use tokio::sync::{Notify, watch};
 
 use crate::dialer::Dialer;
 use crate::message::{Purpose, Report, Service};
-use crate::raft_threads::RaftThreads;
+use crate::peer::Peer;
 use crate::registry::{LossTimer, Registry, lag_of, shard_view};
+use crate::runtime::Runtime;
 use crate::shard_view::{ReplicaReport, ShardLoad, ShardMember};
 use crate::stream::PeerStream;
 use crate::table::ShardTable;
@@ -93,7 +94,7 @@ pub(crate) struct NodeState {
     pub(crate) own: NodeView,
     pub(crate) timing: Timing,
     pub(crate) dialer: Dialer,
-    pub(crate) threads: RaftThreads,
+    pub(crate) runtime: Runtime,
     pub(crate) shard: Option<Shard>,
     pub(crate) replica: Option<Arc<dyn Replica>>,
     pub(crate) leadership: watch::Receiver<Option<Leadership>>,
@@ -207,9 +208,9 @@ impl NodeState {
         let mut view = self.view.subscribe();
         if self.current_view().is_steady() {
             let changing = view.wait_for(|view| !view.is_steady());
-            drop(tokio::time::timeout(self.until_tick(), changing).await);
+            drop(self.runtime.timeout(self.until_tick(), changing).await);
         } else {
-            tokio::time::sleep(interval).await;
+            self.runtime.sleep(interval).await;
         }
     }
 
@@ -402,7 +403,7 @@ impl NodeState {
     }
 
     /// Connects to a node of the current view.
-    pub(crate) async fn dial(&self, name: &str, service: Service) -> io::Result<PeerStream> {
+    pub(crate) async fn dial(&self, name: &str, service: Service) -> io::Result<Peer> {
         let view = self.current_view();
         let unknown =
             || io::Error::new(io::ErrorKind::NotFound, format!("node \"{name}\" is unknown"));
@@ -417,7 +418,7 @@ impl NodeState {
         dialed
     }
 
-    pub(crate) async fn dial_leader(&self, shard: u16, service: Service) -> io::Result<PeerStream> {
+    pub(crate) async fn dial_leader(&self, shard: u16, service: Service) -> io::Result<Peer> {
         let leader = self.current_view().leader_of(shard).cloned();
         let missing = || io::Error::new(io::ErrorKind::NotConnected, "there is no leader");
         self.dial(&leader.ok_or_else(missing)?, service).await

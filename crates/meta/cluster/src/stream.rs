@@ -7,13 +7,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use bytes::Bytes;
 use consensus::{BoxFuture, Connection, FRAME_BYTES_MAX, FrameReceiver, FrameSender};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf};
 use tokio_rustls::TlsStream;
-use wire::Wire;
 
 use crate::metrics::Counters;
 use crate::socket::{Socket, write_to_field};
@@ -65,19 +63,13 @@ impl PeerStream {
         Ok((socket.into_std()?, tls))
     }
 
-    pub(crate) async fn send(&mut self, message: &(impl Wire + Sync)) -> io::Result<()> {
-        write_frames(&mut self.tls, vec![wire::encode(message)]).await
+    pub(crate) async fn send_frame(&mut self, frame: Bytes) -> io::Result<()> {
+        write_frames(&mut self.tls, vec![frame]).await
     }
 
-    pub(crate) async fn receive<T: Wire>(&mut self) -> io::Result<T> {
-        let frame = read_frame(&mut self.tls, MESSAGE_BYTES_MAX).await?;
-        wire::decode(&frame).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-    }
-
-    /// Sends a message and returns the answer. After an error, the connection must be dropped.
-    pub(crate) async fn call<T: Wire>(&mut self, message: &(impl Wire + Sync)) -> io::Result<T> {
-        self.send(message).await?;
-        self.receive().await
+    /// Returns the frame of the next control message.
+    pub(crate) async fn receive_frame(&mut self) -> io::Result<Bytes> {
+        read_frame(&mut self.tls, MESSAGE_BYTES_MAX).await
     }
 
     /// Returns the connection as an exchange of frames.
@@ -174,12 +166,4 @@ async fn read_frame(reader: &mut (impl AsyncRead + Unpin), max_bytes: usize) -> 
         }
     }
     Ok(frame.into())
-}
-
-/// Fails an operation that takes longer than `limit`.
-pub(crate) async fn within<T>(
-    limit: Duration,
-    operation: impl Future<Output = io::Result<T>>,
-) -> io::Result<T> {
-    tokio::time::timeout(limit, operation).await?
 }

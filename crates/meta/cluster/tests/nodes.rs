@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cluster::{
     ClusterState, ClusterView, Node, NodeOptions, Operation, OperationError, ReplicaRole, Roles,
-    Timing,
+    SystemOptions, Timing,
 };
 use storage::replica::Replica;
 use storage::{Engine, Op, SubmitError, Table, WriteBatch, WriteMode};
@@ -49,12 +49,9 @@ fn start_on(
     let open = || JournalReplica::open(Arc::new(disk), journal_options()).expect("the disk opens");
     let replica = (roles.meta || roles.engine).then(open).map(Arc::new);
     let options = NodeOptions {
-        raft_threads: 3,
         name: name.to_owned(),
-        listener,
         advertise: address.clone(),
         peers: peers.iter().map(|peer| peer.address.clone()).collect(),
-        secrets: secrets.iter().map(|secret| (*secret).to_owned()).collect(),
         roles,
         version: "1".to_owned(),
         timing: Timing::default(),
@@ -66,7 +63,12 @@ fn start_on(
         zone: String::new(),
         replace_after: None,
     };
-    TestNode { node: Node::start(options).expect("the node starts"), address, replica }
+    let system = SystemOptions {
+        listener,
+        secrets: secrets.iter().map(|secret| (*secret).to_owned()).collect(),
+        raft_threads: 3,
+    };
+    TestNode { node: Node::start(options, system).expect("the node starts"), address, replica }
 }
 
 fn start(name: &str, roles: Roles, peers: &[&TestNode]) -> TestNode {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use cluster::{
     ClusterView, Node, NodeOptions, Operation, OperationError, Roles, ShardStorage, ShardView,
-    StartError, Timing,
+    StartError, SystemOptions, Timing,
 };
 use storage::replica::Replica;
 use storage::{Engine, Op, WriteBatch, WriteMode};
@@ -90,12 +90,9 @@ impl TestNode {
     fn try_start(&mut self) -> Result<(), StartError> {
         let replica = (self.roles != BROKER).then(|| self.disks.open(0).expect("the disk opens"));
         let options = NodeOptions {
-            raft_threads: 3,
             name: self.name.to_owned(),
-            listener: self.listener.try_clone().expect("the socket is open"),
             advertise: self.address(),
             peers: self.peers.clone(),
-            secrets: vec!["a secret with more than 32 characters".to_owned()],
             roles: self.roles,
             version: "1".to_owned(),
             timing: Timing::default(),
@@ -107,8 +104,13 @@ impl TestNode {
             zone: String::new(),
             replace_after: self.replace_after,
         };
-        let node =
-            Node::start(options).inspect_err(|_| replica.iter().for_each(|it| it.close()))?;
+        let system = SystemOptions {
+            listener: self.listener.try_clone().expect("the socket is open"),
+            secrets: vec!["a secret with more than 32 characters".to_owned()],
+            raft_threads: 3,
+        };
+        let node = Node::start(options, system)
+            .inspect_err(|_| replica.iter().for_each(|it| it.close()))?;
         self.running = Some((node, replica));
         Ok(())
     }

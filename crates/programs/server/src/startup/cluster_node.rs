@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use broker::KernelSlot;
 use broker_api::{CurrentTopology, Node, NodeEndpoint};
 use bytes::Bytes;
-use cluster::{ClusterView, NodeOptions, Roles, ServingState};
+use cluster::{ClusterView, NodeOptions, Roles, ServingState, SystemOptions};
 use driver::{DataShard, Driver, LocalClients, read_clocks};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use storage::replica::Replica;
@@ -362,12 +362,10 @@ fn start_node(
         directories.map(|directories| Arc::new(ShardReplicas { directories, state }));
     let options = NodeOptions {
         name: config.node.name.clone(),
-        listener: socket.listen()?.into(),
         endpoints: endpoints(server, bound, &advertise),
         advertise,
         // A standby node must not join a cluster.
         peers: if is_standby(config) { Vec::new() } else { keys.peers.clone() },
-        secrets,
         roles: Roles {
             broker: keys.has_role("broker"),
             meta: keys.has_role("meta"),
@@ -377,13 +375,17 @@ fn start_node(
         replace_after: keys.replace_after.0.map(|delay| Duration::from_millis(delay.0)),
         version: VERSION.to_owned(),
         timing: timing(config),
-        raft_threads: server.pool_threads(),
         replica,
         shard_storage: shard_storage.map(|storage| storage as _),
         data_shards: u16::try_from(keys.data_shards).unwrap_or(cluster::DATA_SHARDS_MAX),
         replication_factor: keys.replication_factor.0.map(|factor| factor as usize),
     };
-    cluster::Node::start(options).map_err(|error| StartError::Cluster(error.to_string()))
+    let port = SystemOptions {
+        listener: socket.listen()?.into(),
+        secrets,
+        raft_threads: server.pool_threads(),
+    };
+    cluster::Node::start(options, port).map_err(|error| StartError::Cluster(error.to_string()))
 }
 
 /// Returns the addresses at which clients reach the TCP listeners of this node.
