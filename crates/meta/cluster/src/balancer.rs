@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::balance::{Planner, is_healthy_engine};
@@ -92,6 +93,14 @@ impl Observation {
     }
 }
 
+/// The moves that one round makes for balance.
+#[derive(Default)]
+struct Moves {
+    has_moved_replica: bool,
+    /// A shard, and the node that should lead it.
+    transfer: Option<(u16, String)>,
+}
+
 /// What the balancer remembers from one round to the next.
 struct Balancer {
     last_observation: Observation,
@@ -106,22 +115,21 @@ impl Balancer {
         self.recent_transfers.retain(|_, at| at.elapsed() < TRANSFER_INTERVAL);
         let plan =
             |planner: &mut Planner<'_>, view: &ClusterView| Ok(self.plan(state, planner, view));
-        let Some((shard, node)) = update(state, plan).await? else { return Ok(()) };
+        let moves = update(state, plan).await?;
+        let steps = &state.dialer.counters.balancing_steps;
+        steps.fetch_add(moves.has_moved_replica.into(), Ordering::Relaxed);
+        let Some((shard, node)) = moves.transfer else { return Ok(()) };
 
         tracing::info!(shard, node, "moving the leader of a shard to balance the nodes");
         let result = transfer(state, shard, Some(node.clone())).await;
+        steps.fetch_add(result.is_ok().into(), Ordering::Relaxed);
         self.unchanged_since = Instant::now();
         self.recent_transfers.insert((shard, node), self.unchanged_since);
         result
     }
 
-    /// Edits the shard table, and returns a shard with its new leader if one should move.
-    fn plan(
-        &mut self,
-        state: &NodeState,
-        planner: &mut Planner<'_>,
-        view: &ClusterView,
-    ) -> Option<(u16, String)> {
+    /// Edits the shard table, and returns the moves of this round.
+    fn plan(&mut self, state: &NodeState, planner: &mut Planner<'_>, view: &ClusterView) -> Moves {
         self.observe(Observation::of(planner, view));
         let is_quiet = self.unchanged_since.elapsed() >= QUIET_PERIOD;
 
@@ -132,15 +140,19 @@ impl Balancer {
             planner.grow(state.data_shards);
         }
         if !is_quiet {
-            return None;
+            return Moves::default();
         }
 
         if let Some(id) = self.last_observation.released_shard {
             planner.remove_shard(id);
         }
+        let plans_before = planner.table.shards.clone();
         planner.move_replica();
+        let has_moved_replica = planner.table.shards != plans_before;
+
         let mut transfers = planner.transfers().into_iter().map(|(id, to)| (id, to.to_owned()));
-        transfers.find(|transfer| !self.recent_transfers.contains_key(transfer))
+        let transfer = transfers.find(|transfer| !self.recent_transfers.contains_key(transfer));
+        Moves { has_moved_replica, transfer }
     }
 
     /// Restarts the quiet period if the cluster has changed.

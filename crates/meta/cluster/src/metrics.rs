@@ -7,6 +7,8 @@ use std::sync::atomic::AtomicU64;
 pub struct NodeMetrics {
     /// The epochs that this node has seen begin.
     pub leader_changes: u64,
+    /// The replicas and the leaderships that this node has moved by itself, while it led shard 0.
+    pub balancing_steps: u64,
     /// The connections to the cluster port that were closed before the end of their handshake.
     pub rejected_connections: u64,
     /// The snapshots that this node has sent.
@@ -25,6 +27,7 @@ pub struct NodeMetrics {
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     pub(crate) leader_changes: AtomicU64,
+    pub(crate) balancing_steps: AtomicU64,
     pub(crate) rejected_connections: AtomicU64,
     /// The possibly dropped entries of the replicas that have been deleted.
     pub(crate) possibly_dropped_entries: AtomicU64,

@@ -278,6 +278,7 @@ impl Node {
         let all: Vec<_> = ids.filter_map(|id| Some(self.state.any_shard(id)?.status())).collect();
         NodeMetrics {
             leader_changes: counters.leader_changes.load(Ordering::Relaxed),
+            balancing_steps: counters.balancing_steps.load(Ordering::Relaxed),
             rejected_connections: counters.rejected_connections.load(Ordering::Relaxed),
             snapshots_sent: all.iter().map(|status| status.snapshots_sent).sum(),
             snapshots_received: all.iter().map(|status| status.snapshots_received).sum(),
