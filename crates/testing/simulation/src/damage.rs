@@ -11,7 +11,7 @@ use storage_journal::sim::SimFs;
 use storage_journal::vfs::Vfs;
 
 use crate::clock::wait_until;
-use crate::operator;
+use crate::observer;
 use crate::world::{Process, World};
 
 /// The endings of the files that are damaged.
@@ -21,7 +21,7 @@ const REPAIR_LIMIT: Duration = Duration::from_secs(30);
 
 /// Damages all replicas of a shard but one, including that of `first`, and waits for their repair.
 pub(crate) async fn flip_bits(world: &World, shard: ShardId, first: usize) {
-    if !wait_until(Duration::from_secs(5), || operator::is_complete(world)).await {
+    if !wait_until(Duration::from_secs(5), || observer::is_complete(world)).await {
         return;
     }
     let mut nodes = world.nodes_of(shard);

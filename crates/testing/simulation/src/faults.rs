@@ -10,7 +10,7 @@ use storage_journal::vfs::Vfs;
 
 use crate::clock::{HOUR_MS, wait_until};
 use crate::world::{Machine, NODES, PlantedFault, World};
-use crate::{damage, handovers, node, operator};
+use crate::{damage, node, node_changes, observer, operator};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -28,10 +28,12 @@ enum Fault {
     CorruptDisk,
     WipedDisk,
     ClockJump,
+    LostNode,
+    Removal,
     Demotion,
     LeadershipTransfer,
     RefusedProposal,
-    ReplicaMove,
+    Drain,
 }
 
 /// The faults that can overlap with any other.
@@ -46,7 +48,7 @@ const MILD: [Fault; 7] = [
 ];
 
 /// The faults that restart a process or change its disk or its role. One is active at a time.
-const SEVERE: [Fault; 10] = [
+const SEVERE: [Fault; 12] = [
     Fault::Kill,
     Fault::PowerLoss,
     Fault::PowerLossOfAll,
@@ -55,6 +57,8 @@ const SEVERE: [Fault; 10] = [
     Fault::FlippedBits,
     Fault::CorruptDisk,
     Fault::WipedDisk,
+    Fault::LostNode,
+    Fault::Removal,
     Fault::Demotion,
     Fault::RefusedProposal,
 ];
@@ -83,7 +87,7 @@ pub(crate) async fn inject_random(world: &World) {
     let rebalancing = async {
         if world.planted.is_none() && world.below(4) == 0 {
             sleep(world.millis(0..1_000)).await;
-            inject(world, world.choose(&[Fault::ReplicaMove, Fault::LeadershipTransfer])).await;
+            inject(world, world.choose(&[Fault::Drain, Fault::LeadershipTransfer])).await;
         }
     };
     tokio::join!(biased; inject(world, first), second, rebalancing);
@@ -93,8 +97,8 @@ async fn inject(world: &World, fault: Fault) {
     world.activity.notify_waiters();
     sleep(world.millis(0..12)).await;
 
-    // The replicas of shard 0 never move, and a planted fault shows only in the messages.
-    let skipped = usize::from(matches!(fault, Fault::ReplicaMove) || world.planted.is_some());
+    // A drain moves only the replicas of data shards, and a planted fault shows only in the messages.
+    let skipped = usize::from(matches!(fault, Fault::Drain) || world.planted.is_some());
     let shard = world.choose(&Vec::from_iter(world.shards().skip(skipped)));
     let mut leader = world.leader(shard);
     // Two of three faults aim at the leader, and the others at a random node.
@@ -157,14 +161,12 @@ async fn inject(world: &World, fault: Fault) {
             target.replace_disk(matches!(fault, Fault::CorruptDisk)).await;
         }
         Fault::ClockJump => step_clock(world, any),
-        Fault::Demotion => {
-            set(storage, &|machine| machine.is_demoted = true);
-            sleep(length).await;
-            set(storage, &|machine| machine.is_demoted = false);
-        }
-        Fault::LeadershipTransfer => handovers::transfer(world, shard).await,
+        Fault::LostNode => node_changes::lose(world, storage).await,
+        Fault::Removal => node_changes::remove(world, any).await,
+        Fault::Demotion => node_changes::demote(world, storage).await,
+        Fault::LeadershipTransfer => operator::transfer(world, shard).await,
         Fault::RefusedProposal => refuse_proposal(world, shard).await,
-        Fault::ReplicaMove => operator::move_replica(world, shard, storage),
+        Fault::Drain => operator::drain(world, storage).await,
     }
 }
 
@@ -202,13 +204,13 @@ async fn refuse_proposal(world: &World, shard: ShardId) {
 /// write does (ADR 65). Those entries lack a copy until the leader has sent them again, so no other
 /// fault may overlap.
 pub(crate) async fn forget_entries(world: &World) {
-    let is_complete = || operator::is_complete(world);
+    let is_complete = || observer::is_complete(world);
     if !wait_until(Duration::from_secs(5), is_complete).await {
         return;
     }
 
     let shard = world.choose(&Vec::from_iter(world.shards()));
-    let Some(leader) = operator::leading_replica(world, shard) else { return };
+    let Some(leader) = observer::leading_replica(world, shard) else { return };
     let mut followers = world.nodes_of(shard);
     followers.retain(|node| world.raft(shard, *node).is_some_and(|it| it.id() != leader.id()));
     let node = world.choose(&followers);
@@ -235,8 +237,10 @@ pub(crate) async fn forget_entries(world: &World) {
         node::start(world, node);
 
         let last = leader.status().last;
+        // The balancer can move the replica to another node meanwhile.
+        let has_moved = || world.state().machines[node].replicas[shard].disk.is_none();
         let has_them = || world.raft(shard, node).is_some_and(|it| it.status().applied >= last);
-        if !wait_until(Duration::from_secs(20), has_them).await {
+        if !wait_until(Duration::from_secs(20), || has_them() || has_moved()).await {
             world.fail(format!("node {node} has not got the forgotten entries of {shard:?}"));
         }
     }
@@ -288,7 +292,7 @@ impl Target<'_> {
         let world = self.world;
         let node = self.node;
         // No cluster of three survives the loss of a second copy.
-        if !wait_until(Duration::from_secs(5), || operator::is_complete(world)).await {
+        if !wait_until(Duration::from_secs(5), || observer::is_complete(world)).await {
             return;
         }
         if is_corrupt {

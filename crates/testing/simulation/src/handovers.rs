@@ -25,26 +25,11 @@ pub(crate) async fn perform(world: &World) {
         for _ in 0..=world.below(3) {
             sleep(world.millis(0..world.choose(&[20, 400]))).await;
             world.activity.notify_waiters();
-            transfer(world, world.choose(&[home, home, world.choose(&shards)])).await;
+            operator::transfer(world, world.choose(&[home, home, world.choose(&shards)])).await;
         }
         await_deliveries(world).await;
     }
     world.state().has_only_handovers = false;
-}
-
-/// Asks the leader of a shard to hand over to a random replica.
-pub(crate) async fn transfer(world: &World, shard: ShardId) {
-    let Some(successor) = world.raft(shard, world.choose(&world.nodes_of(shard))) else { return };
-    let Some(leader) = operator::leading_replica(world, shard) else { return };
-
-    let result = leader.transfer_leadership(successor.id()).await;
-    world.note(format!("the transfer has ended: {result:?}"));
-    if result.is_ok() && leader.id() != successor.id() {
-        world.count(match shard {
-            ShardId::META => "leadership transfers",
-            _ => "leadership transfers of data shards",
-        });
-    }
 }
 
 /// Waits until each subscriber of the feed has received more messages than it can have had in flight.

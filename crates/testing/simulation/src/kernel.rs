@@ -7,8 +7,8 @@ use broker::{
     DefaultStream, KernelSlot, OpenError, Protocols, TenantError, TenantOptions, Tenants,
 };
 use broker_api::{Durability, Node, Protocol, Seed, ShardId};
+use consensus::Leadership;
 use consensus::simulation::sleep;
-use consensus::{Leadership, Shard};
 use driver::{ExternalWorkers, Quorum};
 use security::TenantName;
 use service::ServiceRegistry;
@@ -18,7 +18,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use crate::blocking::{self, TurnTakingEngine};
 use crate::clock::{self, timeout, wait_until};
-use crate::operator;
+use crate::observer;
 use crate::services::Services;
 use crate::world::{CLIENT_PORT, PlantedFault, Process, WorkerEvent, WorkerSenders, World};
 
@@ -87,18 +87,24 @@ fn quorum_of(leadership: Leadership) -> Quorum {
 pub(crate) async fn supervise(
     process: Process,
     shard: ShardId,
-    raft: Shard,
+    cluster_node: cluster::Node,
     slot: Arc<KernelSlot>,
     workers: WorkerSenders,
 ) {
     let world = &process.world;
     let node = process.node;
-    let mut epochs = raft.leadership();
+    // As in the server, a data shard gets no kernel while the cluster can still abandon it.
+    let is_active = |view: &Arc<cluster::ClusterView>| {
+        shard == ShardId::META || view.shard(shard.0).is_some_and(|it| it.is_active)
+    };
+    cluster_node.view().wait_for(is_active).await.map(drop).expect("the node has the sender");
+
+    let mut epochs = cluster_node.shard_leadership(shard.0);
     let announce = |leadership: Option<Leadership>| {
         let epoch = leadership.as_ref().map(Leadership::epoch);
         world.note(format!("node {node} has the kernel {epoch:?} of {shard:?}"));
         process.replica(shard, |replica| replica.epoch = epoch);
-        operator::publish_topology(world);
+        observer::publish_topology(world);
         for worker in 0..world.workers {
             workers.send(worker, WorkerEvent::Epoch(shard, leadership.clone()));
         }

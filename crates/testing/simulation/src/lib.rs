@@ -1,8 +1,8 @@
 //! A deterministic simulation of a cluster under faults (ADR 68). No product crate depends on it.
 //!
 //! Four nodes with up to four shards run the product's sessions, routers, shard connections,
-//! kernels, Raft and journals on a virtual clock, simulated disks and a simulated network. A seed
-//! determines the run.
+//! kernels, cluster nodes, Raft and journals on a virtual clock, simulated disks and a simulated
+//! network. A seed determines the run.
 //!
 //! ```text
 //! scenario   one run: start, faults, healing, and the final checks
@@ -13,9 +13,14 @@
 //! slow_nodes disks and links that stay slow
 //! handovers  planned changes of leaders
 //! damage     flipped bits, and the check of their repair
-//! operator   adds, replaces and moves replicas, as the crate `cluster` does in a server
+//! node_changes
+//!            nodes that are lost, removed or demoted
+//! operator   the commands of an operator
 //! clients    clients of the protocols and of mailboxes that record a history
 //! node       starts and stops the process of a machine
+//! cluster_node
+//!            runs the crate `cluster` in a process
+//! observer   the members of the shards, and the checks of their changes
 //! worker     an I/O worker: sessions and shard connections
 //! sink       the output of a worker, for its sessions and for other workers
 //! kernel     opens and closes the kernel of each epoch
@@ -33,6 +38,7 @@
 mod blocking;
 mod clients;
 mod clock;
+mod cluster_node;
 mod damage;
 mod disk;
 mod faults;
@@ -40,6 +46,8 @@ mod handovers;
 mod kernel;
 mod network;
 mod node;
+mod node_changes;
+mod observer;
 mod operator;
 mod promotion;
 mod random;

@@ -3,17 +3,14 @@
 use std::io;
 use std::time::Duration;
 
-use broker_api::ShardId;
 use bytes::Bytes;
 use consensus::simulation::{elapsed, sleep, spawn};
-use consensus::{
-    BoxFuture, Channel, Connection, FrameReceiver, FrameSender, Member, NodeId, Transport,
-};
+use consensus::{BoxFuture, Connection, FrameReceiver, FrameSender};
 use storage_journal::random::Random;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::clock::wait_until;
-use crate::world::{NODES, Port, Process, Sender, WorkerEvent, World, node_name};
+use crate::world::{Port, Process, Sender, WorkerEvent, World, node_at};
 
 const RETRANSMISSION: Duration = Duration::from_millis(100);
 
@@ -100,54 +97,41 @@ impl FrameSender for Sender {
     }
 }
 
-struct Frames(UnboundedReceiver<Bytes>);
+/// The frames that a process receives from another node.
+struct Frames(UnboundedReceiver<Bytes>, Process);
 
 impl FrameReceiver for Frames {
     fn receive(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
-        Box::pin(async { self.0.recv().await.ok_or_else(|| io::ErrorKind::UnexpectedEof.into()) })
-    }
-}
-
-/// The Raft connections that one process opens for a shard.
-pub(crate) struct RaftTransport(pub(crate) Process, pub(crate) ShardId);
-
-impl Transport for RaftTransport {
-    fn connect(
-        &self,
-        id: NodeId,
-        member: &Member,
-        _: Channel,
-    ) -> BoxFuture<'static, io::Result<Connection>> {
-        let node = (0..NODES).find(|node| node_name(*node) == member.name);
-        let from = self.0.clone();
-        let shard = self.1;
-        Box::pin(async move {
-            let connection =
-                connect_replica(&from, shard, node.ok_or(io::ErrorKind::NotFound)?, id).await;
-            connection.ok_or_else(|| io::ErrorKind::ConnectionRefused.into())
+        Box::pin(async {
+            let frame = self.0.recv().await.ok_or(io::ErrorKind::UnexpectedEof)?;
+            // The handshake of a Raft connection reads the clocks in a task of `consensus`.
+            self.1.enter();
+            Ok(frame)
         })
     }
 }
 
-async fn connect_replica(
-    from: &Process,
-    shard: ShardId,
-    node: usize,
-    id: NodeId,
-) -> Option<Connection> {
+impl cluster::Network for Process {
+    fn connect(&self, address: &str) -> BoxFuture<'static, io::Result<Connection>> {
+        Box::pin(connect_cluster_port(self.clone(), node_at(address)))
+    }
+}
+
+async fn connect_cluster_port(from: Process, node: usize) -> io::Result<Connection> {
     let world = &from.world;
     sleep(world.millis(1..3)).await;
     let is_open = || is_reachable(world, [Some(from.node), Some(node)]);
     if !wait_until(Duration::from_secs(1), is_open).await || !from.is_alive() {
-        return None;
+        return Err(io::ErrorKind::TimedOut.into());
     }
-    let to = world.process(node)?;
-    let raft = world.raft(shard, node).filter(|it| it.id() == id)?;
+    let listening = world.process(node).zip(world.cluster_node(node));
+    let (to, cluster_node) = listening.ok_or(io::ErrorKind::ConnectionRefused)?;
+
     let (deliver_call, calls) = inbox();
     let (deliver_answer, answers) = inbox();
-    let sender = Box::new(pipe(world, [Some(&to), Some(from)], deliver_answer));
-    let accepted = Connection { sender, receiver: Box::new(Frames(calls)) };
-    to.spawn(async move { raft.serve(accepted).await });
-    let sender = Box::new(pipe(world, [Some(from), Some(&to)], deliver_call));
-    Some(Connection { sender, receiver: Box::new(Frames(answers)) })
+    let sender = Box::new(pipe(world, [Some(&to), Some(&from)], deliver_answer));
+    cluster_node.accept(Connection { sender, receiver: Box::new(Frames(calls, to.clone())) });
+    let sender = Box::new(pipe(world, [Some(&from), Some(&to)], deliver_call));
+    from.enter();
+    Ok(Connection { sender, receiver: Box::new(Frames(answers, from)) })
 }

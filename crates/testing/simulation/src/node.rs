@@ -1,21 +1,20 @@
 //! Starts and stops the server process of a machine.
 
+use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 
 use broker::{BrokerEvent, KernelSlot, TenantEventSender, TenantId};
 use broker_api::ShardId;
-use consensus::{ShardOptions, Timing, simulation};
+use consensus::simulation;
 use driver::ExternalWorkers;
 use storage_journal::sim::{CrashModel, SimFs};
-use storage_journal::{JournalReplica, Options};
+use storage_journal::{JournalReplica, OpenError, Options};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::disk::SimulatedReplica;
-use crate::network::RaftTransport;
 use crate::worker::Worker;
 use crate::world::{Process, Replica, Running, WorkerEvent, WorkerSenders, World};
-use crate::{clock, kernel, tasks};
+use crate::{clock, cluster_node, kernel, observer, tasks};
 
 /// Posts the events of one shard's brokers to the workers.
 struct ShardEvents(ShardId, WorkerSenders);
@@ -67,8 +66,13 @@ pub(crate) fn start(world: &World, node: usize) {
     let slots: Vec<_> = world.shards().map(slot).collect();
     let local_clients = workers.local.local_clients(&slots);
     let meta_clients = local_clients[0].clone();
-    let running =
-        Running { id: process.id, workers: workers.clone(), slots: slots.clone(), local_clients };
+    let running = Running {
+        id: process.id,
+        workers: workers.clone(),
+        slots: slots.clone(),
+        local_clients,
+        cluster_node: None,
+    };
     process.machine(|machine| {
         machine.running = Some(running);
         machine.is_off = false;
@@ -79,64 +83,44 @@ pub(crate) fn start(world: &World, node: usize) {
     for (index, events) in (0..).zip(receivers) {
         process.spawn(Worker::new(&process, index, &slots, workers.clone()).run(events));
     }
-    for shard in world.shards() {
-        if process.replica(shard, |it| it.disk.is_some()) || world.nodes_of(shard).contains(&node) {
-            start_replica(&process, shard);
-        }
-    }
+    process.spawn(tasks::run_on_machine(process.clone(), start_cluster_node(process.clone())));
 }
 
-/// Starts a replica in a running process, on a new disk if it has none.
-pub(crate) fn start_replica(process: &Process, shard: ShardId) {
-    let new_disk = SimFs::new(process.world.random());
-    let disk = process.replica(shard, |replica| replica.disk.get_or_insert(new_disk).clone());
-    let (slot, workers) = process.machine(|machine| {
-        let running = machine.running.as_ref().expect("the process runs");
-        (running.slots[usize::from(shard.0)].clone(), running.workers.clone())
+/// Starts the node of the crate `cluster`, and the tasks that open a kernel while it leads a shard.
+async fn start_cluster_node(process: Process) {
+    let Some(node) = cluster_node::start(&process).await else { return };
+    let (slots, workers) = process.machine(|machine| {
+        let running = machine.running.as_mut().expect("the process runs");
+        running.cluster_node = Some(node.clone());
+        (running.slots.clone(), running.workers.clone())
     });
-    let own = process.clone();
-    process.spawn(async move {
-        match start_raft(&own, shard, disk).await {
-            Ok(raft) => kernel::supervise(own, shard, raft, slot, workers).await,
-            Err(_) if own.machine(|machine| machine.is_disk_faulty) => {
-                own.world.count("starts refused for damage");
-            }
-            Err(error) => {
-                own.world.fail(format!("node {} failed to start {shard:?}: {error}", own.node));
-            }
-        }
-    });
-}
 
-/// Returns the timing of Raft. Heartbeats are most of the cost of a shard that has few writes.
-fn timing(world: &World) -> Timing {
-    match world.data_shards {
-        1 => Timing::default(),
-        _ => Timing {
-            heartbeat: Duration::from_millis(200),
-            election_timeout: Duration::from_millis(600),
-        },
+    for (shard, slot) in process.world.shards().zip(slots) {
+        process.spawn(kernel::supervise(
+            process.clone(),
+            shard,
+            node.clone(),
+            slot,
+            workers.clone(),
+        ));
     }
+    process.spawn(observer::count_balancing_steps(process.clone(), node));
 }
 
-async fn start_raft(
+/// Opens the journal of a replica, on a new disk if it has none.
+pub(crate) fn open_replica(
     process: &Process,
     shard: ShardId,
-    disk: SimFs,
-) -> Result<consensus::Shard, String> {
-    process.enter();
+) -> io::Result<Arc<dyn storage::replica::Replica>> {
+    let new_disk = SimFs::new(process.world.random());
+    let disk = process.replica(shard, |replica| replica.disk.get_or_insert(new_disk).clone());
     let opened = JournalReplica::open_inline(Arc::new(disk), journal_options(&process.world));
-    let journal = Arc::new(opened.map_err(|error| error.to_string())?);
+    let journal = Arc::new(opened.map_err(|error| match error {
+        OpenError::DamagedReplica(_) => io::Error::new(io::ErrorKind::InvalidData, error),
+        _ => io::Error::other(error),
+    })?);
     process.replica(shard, |replica| replica.journal = Some(journal.clone()));
-    let options = ShardOptions {
-        replica: Arc::new(SimulatedReplica::start(journal, process, shard)),
-        transport: Arc::new(RaftTransport(process.clone(), shard)),
-        timing: timing(&process.world),
-        new_id: process.world.random(),
-    };
-    let raft = simulation::start(options).await.map_err(|error| error.to_string())?;
-    process.replica(shard, |replica| replica.raft = Some(raft.clone()));
-    Ok(raft)
+    Ok(Arc::new(SimulatedReplica::start(journal, process, shard)))
 }
 
 /// Stops the Raft tasks of a replica that is no longer part of the world.
@@ -144,12 +128,6 @@ fn shut_down(replica: Replica) {
     if let Some(raft) = replica.raft {
         simulation::spawn(async move { raft.shutdown().await });
     }
-}
-
-/// Stops and deletes a replica that has moved to another node.
-pub(crate) fn delete_replica(world: &World, shard: ShardId, node: usize) {
-    let replica = std::mem::take(&mut world.state().machines[node].replicas[shard]);
-    shut_down(replica);
 }
 
 /// Ends the process of a machine at once. After a power loss, its peers notice nothing.
@@ -180,5 +158,6 @@ pub(crate) fn wipe(world: &World, node: usize) {
     stop(world, node, CrashModel::Kill);
     let machine = &mut world.state().machines[node];
     machine.replicas = <_>::default();
+    machine.shard_table = None;
     machine.is_disk_faulty = false;
 }

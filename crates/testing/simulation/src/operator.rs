@@ -1,117 +1,40 @@
-//! Keeps the Raft memberships in line with the machines, as the crate `cluster` does in a server.
+//! The commands of an operator, which the crate `cluster` executes.
 
-use std::collections::BTreeSet;
+use std::time::Duration;
 
-use broker_api::{ClusterNode, NodeEndpoint, ShardId, ShardNodes, ShardReplica, Topology};
-use consensus::simulation::sleep;
-use consensus::{Member, Shard, ShardError};
+use broker_api::ShardId;
+use cluster::{Operation, OperationError};
+use consensus::simulation::{elapsed, sleep, spawn};
 
-use crate::node;
-use crate::world::{NODES, REPLICAS, World, node_name};
+use crate::clock::wait_until;
+use crate::world::{NODES, World, node_name};
+use crate::{node, observer};
 
-const CLUSTER_ID: u128 = 1;
+/// The node on which a cluster is founded.
+pub(crate) const FOUNDER: usize = 0;
+/// The longest time for the removal of a node, which a concurrent fault can delay.
+const REMOVAL_LIMIT: Duration = Duration::from_secs(60);
+/// The time between two attempts of a command, and between two looks at the nodes.
+const INTERVAL: Duration = Duration::from_millis(200);
 
-fn member(node: usize) -> Member {
-    Member { name: node_name(node), address: node_name(node), is_engine: true, zone: String::new() }
-}
+/// Starts the nodes and founds a cluster. Afterwards, it resumes each drained node after a while.
+pub(crate) async fn run(world: World) {
+    node::start(&world, FOUNDER);
+    let has_started = || world.cluster_node(FOUNDER).is_some();
+    assert!(wait_until(Duration::from_secs(1), has_started).await, "the founder starts");
 
-/// Publishes the leaders and the replicas of the data shards to the kernels and the sessions.
-pub(crate) fn publish_topology(world: &World) {
-    let number = |node: usize| node as i32 + 1;
-    let replica = |node| ShardReplica { node, is_voter: true, is_in_sync: true, lag_entries: None };
-    let describe = |id| ShardNodes {
-        id,
-        leader: world.leader(id).map(number),
-        replicas: world.nodes_of(id).into_iter().map(number).map(replica).collect(),
+    let late_start = world.millis(0..delay_limit_ms(&world));
+    let start_others = async {
+        sleep(late_start).await;
+        (0..NODES).for_each(|node| node::start(&world, node));
     };
-    let shards = world.shards().skip(1).map(describe).collect();
-    let leader = world.leader(ShardId::META).map(number);
-    // Kafka's reassignments name a shard by its brokers.
-    let broker = |node| ClusterNode {
-        id: number(node),
-        is_online: true,
-        is_serving: true,
-        endpoints: vec![NodeEndpoint {
-            protocol: "kafka".to_owned(),
-            is_encrypted: false,
-            host: node_name(node),
-            port: 1,
-            ..NodeEndpoint::default()
-        }],
-        ..ClusterNode::default()
-    };
-    let nodes = (0..NODES).map(broker).collect();
-    world.topology.set(Topology { leader, shards, nodes, ..Topology::default() });
-}
+    let founder = world.cluster_node(FOUNDER).expect("the founder has started");
+    let initialize = async move { founder.execute(Operation::Initialize).await };
+    let (founded, ()) = tokio::join!(biased; initialize, start_others);
+    founded.expect("a new node founds a cluster");
 
-/// Returns the replica of a shard that has the latest epoch.
-pub(crate) fn leading_replica(world: &World, shard: ShardId) -> Option<Shard> {
-    let replicas = (0..NODES).filter_map(|node| world.raft(shard, node));
-    let epoch = |raft: &Shard| raft.leadership().borrow().as_ref().map(|it| it.epoch());
-    replicas.filter(|raft| epoch(raft).is_some()).max_by_key(epoch)
-}
-
-/// Returns `true` if each shard has exactly its replicas, and they vote and are in sync.
-pub(crate) fn is_complete(world: &World) -> bool {
-    world.shards().all(|shard| is_shard_complete(world, shard))
-}
-
-fn is_shard_complete(world: &World, shard: ShardId) -> bool {
-    let Some(status) = leading_replica(world, shard).map(|it| it.status()) else { return false };
-    let nodes = world.nodes_of(shard).into_iter();
-    let own = nodes.filter_map(|node| status.member(world.raft(shard, node)?.id()));
-    let voters = own.filter(|member| member.is_voter && member.is_in_sync).count();
-    let state = world.state();
-    let disks = state.machines.iter().filter(|it| it.replicas[shard].disk.is_some()).count();
-    [voters, status.members.len(), disks] == [REPLICAS; 3]
-        && !state.shards[shard].is_changing_voters
-        // An interrupted change lasts until the leader completes it by itself.
-        && !status.is_changing_voters
-}
-
-/// Starts to move a replica of a data shard to the node that has none, unless one is missing.
-pub(crate) fn move_replica(world: &World, shard: ShardId, from: usize) {
-    let nodes = world.nodes_of(shard);
-    if !is_shard_complete(world, shard) || !nodes.contains(&from) {
-        return;
-    }
-    world.state().shards[shard].nodes = (0..NODES).filter(|node| *node != from).collect();
-    for process in (0..NODES).filter(|it| !nodes.contains(it)).filter_map(|it| world.process(it)) {
-        node::start_replica(&process, shard);
-    }
-    publish_topology(world);
-}
-
-/// Founds a shard and maintains its membership.
-pub(crate) async fn run(world: World, shard: ShardId) {
-    sleep(world.millis(20..30)).await;
-    let first = usize::from(shard.0);
-    let founder = world.raft(shard, first).expect("the nodes start");
-    founder.initialize(CLUSTER_ID, member(first)).await.expect("a new node founds a shard");
-    drop(founder);
-    sleep(world.millis(0..delay_limit_ms(&world))).await;
-    loop {
-        sleep(world.millis(100..400)).await;
-        replace_slow_leader(&world, shard).await;
-        for node in 0..NODES {
-            check_health(&world, shard, node);
-            let Some(leader) = leading_replica(&world, shard) else { continue };
-            let result = match world.nodes_of(shard).contains(&node) {
-                true => admit(&world, shard, &leader, node).await,
-                false => dismiss(&world, shard, &leader, node).await,
-            };
-            if let Err(error) = result {
-                tracing::info!("failed to change the role of node {node} in {shard:?}: {error}");
-            }
-        }
-    }
-}
-
-async fn replace_slow_leader(world: &World, shard: ShardId) {
-    let Some(leader) = leading_replica(world, shard) else { return };
-    if let Some(faster) = leader.status().faster_voters.first() {
-        let result = leader.transfer_leadership(*faster).await;
-        world.note(format!("the transfer from the slow leader of {shard:?} has ended: {result:?}"));
+    for node in 0..NODES {
+        spawn(resume_after_drains(world.clone(), node));
     }
 }
 
@@ -120,90 +43,85 @@ pub(crate) fn delay_limit_ms(world: &World) -> u64 {
     if world.data_shards == 1 { world.choose(&[1, 1, 1, 3_000]) } else { 1 }
 }
 
-fn check_health(world: &World, shard: ShardId, node: usize) {
-    let Some(failure) = world.raft(shard, node).and_then(|it| it.status().failure) else { return };
-    let text = format!("the replica of {shard:?} on node {node} has stopped: {failure}");
-    let state = world.state();
-    let is_new = !state.machines[node].is_disk_faulty && !state.failures.contains(&text);
-    drop(state);
-    if is_new {
-        world.fail(text);
+/// Gives a command to a random node that is running.
+async fn execute(world: &World, operation: Operation) -> Result<(), OperationError> {
+    let mut nodes: Vec<_> = (0..NODES).filter_map(|node| world.cluster_node(node)).collect();
+    if nodes.is_empty() {
+        return Err(OperationError::NoLeader);
     }
+    let node = nodes.swap_remove(world.below(nodes.len()));
+    drop(nodes);
+
+    let result = node.execute(operation.clone()).await;
+    world.note(format!("{operation:?} on {} has ended: {result:?}", node.name()));
+    result
 }
 
-async fn set_voters(
-    world: &World,
-    shard: ShardId,
-    leader: &Shard,
-    voters: BTreeSet<u64>,
-) -> Result<(), ShardError> {
-    world.state().shards[shard].is_changing_voters = true;
-    let changed = leader.set_voters(voters).await;
-    world.state().shards[shard].is_changing_voters = false;
-    changed.inspect(|()| world.count("membership changes"))
-}
-
-/// Takes one step towards making the replica of a node a voter, in place of the node's former one.
-async fn admit(
-    world: &World,
-    shard: ShardId,
-    leader: &Shard,
-    node: usize,
-) -> Result<(), ShardError> {
-    let Some(raft) = world.raft(shard, node) else { return Ok(()) };
-    let status = leader.status();
-    let id = raft.id();
-    let Some(own) = status.member(id) else {
-        if raft.cluster_id().is_none() {
-            raft.join(CLUSTER_ID).await?;
+/// Asks the leader of a shard to hand over to a random voter.
+pub(crate) async fn transfer(world: &World, shard: ShardId) {
+    let successor = world.choose(&world.nodes_of(shard));
+    let is_other = world.leader(shard) != Some(successor);
+    let node = Some(node_name(successor));
+    let (operation, counter) = match shard {
+        ShardId::META => (Operation::TransferLeadership { node }, "leadership transfers"),
+        ShardId(shard) => {
+            (Operation::TransferShard { shard, node }, "leadership transfers of data shards")
         }
-        return leader.add_learner(id, member(node)).await;
     };
-    let is_demoted = world.state().machines[node].is_demoted;
-    let former = status.members.iter().find(|it| it.member.name == own.member.name && it.id != id);
-    let mut voters = status.voters();
-    if is_demoted && voters.len() == REPLICAS {
-        voters.remove(&id);
-    } else if !is_demoted && own.is_in_sync {
-        voters.insert(id);
-        voters.retain(|voter| former.is_none_or(|former| former.id != *voter));
+
+    if execute(world, operation).await.is_ok() && is_other {
+        world.count(counter);
     }
-    if voters != status.voters() {
-        set_voters(world, shard, leader, voters).await?;
-    } else if let Some(former) = former.filter(|former| !former.is_voter) {
-        leader.remove(former.id).await?;
-    }
-    Ok(())
 }
 
-/// Takes one step towards removing the replica of a node, once all its successors vote.
-async fn dismiss(
-    world: &World,
-    shard: ShardId,
-    leader: &Shard,
-    node: usize,
-) -> Result<(), ShardError> {
-    let status = leader.status();
-    let name = node_name(node);
-    let Some(own) = status.members.iter().find(|it| it.member.name == name) else {
-        let state = world.state();
-        let replica = &state.machines[node].replicas[shard];
-        let is_idle = replica.raft.is_some() && replica.epoch.is_none();
-        drop(state);
-        if is_idle {
-            node::delete_replica(world, shard, node);
-            world.count("moved replicas");
+/// Drains a node, which gives up its leaderships at once, and then its replicas of data shards.
+pub(crate) async fn drain(world: &World, node: usize) {
+    let operation = Operation::Drain { node: node_name(node), force: world.below(2) == 0 };
+    if execute(world, operation).await.is_ok() {
+        world.count("drained nodes");
+    }
+}
+
+/// Ends each drain of a node, even one whose command has timed out and has taken effect later.
+async fn resume_after_drains(world: World, node: usize) {
+    let is_draining = || world.cluster_node(node).is_some_and(|it| *it.draining().borrow());
+    loop {
+        sleep(INTERVAL).await;
+        if is_draining() {
+            sleep(world.millis(2_000..8_000)).await;
         }
-        return Ok(());
+        while is_draining() {
+            // The log has the result, and the node shows whether the command must be repeated.
+            let _ = execute(&world, Operation::Resume { node: node_name(node) }).await;
+            sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Removes a node from the cluster, and returns `true` if its disk can be emptied.
+pub(crate) async fn remove(world: &World, node: usize) -> bool {
+    let old = node_name(node);
+    let operation = match world.below(2) {
+        0 => Operation::Remove { node: old },
+        _ => {
+            let successor = (node + 1 + world.below(NODES - 1)) % NODES;
+            Operation::Replace { old, new: node_name(successor) }
+        }
     };
-    if !own.is_voter {
-        return leader.remove(own.id).await;
+
+    let end = elapsed() + REMOVAL_LIMIT;
+    while elapsed() < end {
+        match execute(world, operation.clone()).await {
+            Ok(()) => return true,
+            // An earlier attempt can have succeeded without an answer.
+            Err(OperationError::NotFound(_) | OperationError::Refused(_)) => {
+                return !observer::is_member(world, node);
+            }
+            Err(
+                OperationError::NoLeader | OperationError::Pending(_) | OperationError::Failed(_),
+            ) => sleep(INTERVAL).await,
+        }
     }
-    let nodes = world.nodes_of(shard).into_iter();
-    let successors: BTreeSet<_> =
-        nodes.filter_map(|it| Some(world.raft(shard, it)?.id())).collect();
-    if successors.len() == REPLICAS && successors.is_subset(&status.voters()) {
-        set_voters(world, shard, leader, successors).await?;
-    }
-    Ok(())
+    world.fail(format!("the removal of node {node} has not ended"));
+    false
 }

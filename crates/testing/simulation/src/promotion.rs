@@ -15,7 +15,7 @@ use storage_journal::sim::CrashModel;
 use crate::clock::{Reading, wait_until};
 use crate::standby_cluster::{STANDBYS, StandbyCluster};
 use crate::world::{NODES, World};
-use crate::{clients, faults, node, operator};
+use crate::{clients, faults, node, observer, operator};
 
 const STEP_LIMIT: Duration = Duration::from_secs(40);
 
@@ -44,7 +44,7 @@ pub(crate) async fn scenario(old: &World, seed: u64) {
     assert_eq!(founders.len(), 1, "exactly one node founds the new cluster");
     let disks = std::mem::take(&mut standby.state().machines[founders[0]].disks);
     for (shard, disk) in disks {
-        new.state().machines[usize::from(shard)].replicas[ShardId(shard)].disk = Some(disk);
+        new.state().machines[operator::FOUNDER].replicas[ShardId(shard)].disk = Some(disk);
     }
     found(&new).await;
 
@@ -101,7 +101,7 @@ async fn follow_through_faults(old: &World, standby: &StandbyCluster) -> Option<
     }
 
     old.state().is_healed = true;
-    assert!(wait_until(STEP_LIMIT, || operator::is_complete(old)).await, "the cluster recovers");
+    assert!(wait_until(STEP_LIMIT, || observer::is_complete(old)).await, "the cluster recovers");
     await_following(standby).await;
     sleep(old.millis(0..2_000)).await;
     down
@@ -141,13 +141,11 @@ async fn promote(old: &World, standby: &StandbyCluster, was_down: Option<usize>)
 }
 
 async fn found(world: &World) {
-    operator::publish_topology(world);
-    (0..NODES).for_each(|node| node::start(world, node));
-    for shard in world.shards() {
-        spawn(operator::run(world.clone(), shard));
-    }
+    observer::publish_topology(world);
+    spawn(observer::run(world.clone()));
+    spawn(operator::run(world.clone()));
     clients::start_for_promotion(world);
-    assert!(wait_until(STEP_LIMIT, || operator::is_complete(world)).await, "the cluster forms");
+    assert!(wait_until(STEP_LIMIT, || observer::is_complete(world)).await, "the cluster forms");
 }
 
 /// Waits until a majority has completed a round that has begun after this call.

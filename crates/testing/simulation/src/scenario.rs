@@ -11,7 +11,7 @@ use storage::replica::Replica;
 
 use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, World};
-use crate::{clients, disk, faults, handovers, node, operator, promotion, random, slow_nodes};
+use crate::{clients, disk, faults, handovers, observer, operator, promotion, random, slow_nodes};
 
 /// New faults begin for this long.
 const FAULT_PHASE: Duration = Duration::from_secs(8);
@@ -142,18 +142,16 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
     assert_eq!(passed, Duration::from_millis(1), "`Instant::now` must return virtual time");
 
     faults::set_wrong_clocks(world);
-    operator::publish_topology(world);
-    (0..NODES).for_each(|node| node::start(world, node));
-    for shard in world.shards() {
-        spawn(operator::run(world.clone(), shard));
-    }
+    observer::publish_topology(world);
+    spawn(observer::run(world.clone()));
+    spawn(operator::run(world.clone()));
     // A sole voter without clients must keep leading.
     sleep(world.millis(0..operator::delay_limit_ms(world))).await;
     match world.has_services {
         true => clients::start_for_services(world),
         false => clients::start(world),
     }
-    if !wait_until(RECOVERY_LIMIT, || operator::is_complete(world)).await {
+    if !wait_until(RECOVERY_LIMIT, || observer::is_complete(world)).await {
         return world.fail("the cluster has not formed".to_owned());
     }
 
@@ -192,7 +190,7 @@ fn compare_replicas(world: &World, shard: ShardId) -> bool {
         Some((replica.state().applied, replica, process))
     };
     let replicas: Vec<_> = (0..NODES).filter_map(replica).collect();
-    if !operator::is_complete(world) || replicas.windows(2).any(|pair| pair[0].0 != pair[1].0) {
+    if !observer::is_complete(world) || replicas.windows(2).any(|pair| pair[0].0 != pair[1].0) {
         return false;
     }
     for (_, replica, process) in &replicas {

@@ -9,7 +9,7 @@ use storage_journal::sim::CrashModel;
 
 use crate::clock::wait_until;
 use crate::world::{NODES, World};
-use crate::{node, operator};
+use crate::{node, observer};
 
 /// The time within which a slow leader must hand over, and a healed node must have recovered.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -69,16 +69,28 @@ async fn fail_over_on_slow_disks(world: &World) -> Result<(), String> {
     set_delays(delay);
     node::stop(world, old, CrashModel::Kill);
 
-    let has_leader = || operator::leading_replica(world, SHARD).is_some();
+    let has_leader = || observer::leading_replica(world, SHARD).is_some();
     let is_elected = wait_until(OBSERVATION, has_leader).await;
     set_delays(Duration::ZERO);
     node::start(world, old);
     if is_elected { Ok(()) } else { Err(format!("syncs of {delay:?} prevent an election")) }
 }
 
+/// Returns `true` if the leader stays for [`OBSERVATION`] after the last step of the balancer.
 async fn leader_stays(world: &World) -> bool {
-    let term = || operator::leading_replica(world, SHARD).map(|leader| leader.status().term);
-    let before = term();
-    sleep(OBSERVATION).await;
-    before.is_some() && term() == before
+    let term = || observer::leading_replica(world, SHARD).map(|leader| leader.status().term);
+    let steps = || world.state().counts.get("balancing steps").copied();
+    // The balancer needs at most one transfer for each shard, or else it competes with the handover.
+    for _ in world.shards() {
+        let term_before = term();
+        let steps_before = steps();
+        sleep(OBSERVATION).await;
+        if term_before.is_some() && term() == term_before {
+            return true;
+        }
+        if steps() == steps_before {
+            break;
+        }
+    }
+    false
 }

@@ -17,12 +17,23 @@ use crate::world::{Process, WorkerSenders};
 /// Tokio does not reveal its next timer, so it looks for due ones at this interval.
 const TIMER_INTERVAL: Duration = Duration::from_millis(25);
 
-/// Polls a task that uses local clients, with the clocks of its machine and not during a pause.
+/// Like [`run_on_machine`], for a task that uses local clients.
 pub(crate) async fn run_in(
     process: Process,
     workers: WorkerSenders,
     task: impl Future<Output = ()>,
 ) {
+    let mut task = pin!(task);
+    let forwarding = poll_fn(|context| {
+        let polled = task.as_mut().poll(context);
+        workers.forward_from_local_clients();
+        polled
+    });
+    run_on_machine(process, forwarding).await;
+}
+
+/// Polls a task with the clocks of its machine and not during a pause.
+pub(crate) async fn run_on_machine(process: Process, task: impl Future<Output = ()>) {
     let mut task = pin!(task);
     let mut has_ended = false;
     while !has_ended {
@@ -36,9 +47,7 @@ pub(crate) async fn run_in(
             }
 
             process.enter();
-            let polled = task.as_mut().poll(context);
-            workers.forward_from_local_clients();
-            polled.map(|()| true)
+            task.as_mut().poll(context).map(|()| true)
         })
         .await;
     }

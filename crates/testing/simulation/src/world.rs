@@ -10,7 +10,7 @@ use broker::{BrokerEvent, KernelSlot, TenantId};
 use broker_api::{ConnId, CurrentTopology, Now, ShardId};
 use bytes::Bytes;
 use consensus::simulation::{Task, elapsed, sleep};
-use consensus::{Leadership, Shard};
+use consensus::{Leadership, NodeId, Shard};
 use driver::{ExternalWorkers, LocalClients, RouterInput};
 use history::Event;
 use leafnode::{Dialed, Leafnode};
@@ -23,7 +23,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use crate::clock::{Reading, timeout};
 
-/// The number of replicas of a shard. Those of shard 0 are on the first machines.
+/// The number of voters of a shard.
 pub(crate) const REPLICAS: usize = 3;
 pub(crate) const NODES: usize = 4;
 /// The port of most clients. In some runs it selects a named tenant.
@@ -209,6 +209,8 @@ pub(crate) struct Running {
     pub(crate) slots: Vec<Arc<KernelSlot>>,
     /// The local clients of each slot.
     pub(crate) local_clients: Vec<Arc<LocalClients>>,
+    /// Present once the replica of shard 0 has started.
+    pub(crate) cluster_node: Option<cluster::Node>,
 }
 
 /// One machine's copy of a shard. Each has a file system of its own.
@@ -231,13 +233,15 @@ pub(crate) struct Replica {
 #[derive(Default)]
 pub(crate) struct Machine {
     pub(crate) replicas: PerShard<Replica>,
+    /// The copy of the list of shards that the crate `cluster` stores.
+    pub(crate) shard_table: Option<Bytes>,
     pub(crate) running: Option<Running>,
     pub(crate) tasks: Vec<Task>,
     pub(crate) is_off: bool,
     pub(crate) is_paused: bool,
     /// `true` while an injected fault explains errors of the disk.
     pub(crate) is_disk_faulty: bool,
-    /// `true` while the operator keeps the replicas of this machine learners.
+    /// `true` while the server starts without the `meta` role.
     pub(crate) is_demoted: bool,
     pub(crate) skew_ms: i64,
     pub(crate) sync_delay: Duration,
@@ -253,10 +257,10 @@ impl Machine {
 /// What the simulation knows about a shard as a whole.
 #[derive(Default)]
 pub(crate) struct ShardState {
-    /// The nodes that should have its replicas.
-    pub(crate) nodes: BTreeSet<usize>,
-    /// Whether a change of the voters is in progress. The former voters must also form a quorum.
-    pub(crate) is_changing_voters: bool,
+    /// The committed voters, each with its node.
+    pub(crate) voters: BTreeMap<NodeId, usize>,
+    /// The term of the leader that has reported them.
+    pub(crate) term: u64,
     /// The first digest that a replica has had at an index.
     pub(crate) digests: BTreeMap<u64, u64>,
     pub(crate) committed: BTreeMap<u64, EntryKind>,
@@ -280,6 +284,8 @@ pub(crate) struct State {
     pub(crate) fast_node: usize,
     /// `true` while leaders change only by planned handovers.
     pub(crate) has_only_handovers: bool,
+    /// `true` while an operator takes a node or its role away, which can leave a shard with two voters.
+    pub(crate) is_node_leaving: bool,
     pub(crate) is_healed: bool,
     pub(crate) is_writing: bool,
     random: Random,
@@ -295,6 +301,8 @@ pub(crate) struct World {
     pub(crate) data_shards: u16,
     /// The number of I/O workers of each node.
     pub(crate) workers: u16,
+    /// The setting `cluster.replace_after`. It is so short that many faults outlast it.
+    pub(crate) replace_after: Duration,
     /// The home of the clients' tenant, unless they use the default tenant.
     pub(crate) tenant_home: Option<ShardId>,
     /// `true` if the kernels run mailboxes and edge sync.
@@ -321,14 +329,12 @@ impl World {
             counts: BTreeMap::new(),
             fast_node: 0,
             has_only_handovers: false,
+            is_node_leaving: false,
             is_healed: false,
             is_writing: true,
             random: Random::new(seed.into()),
             last_id: 0,
         };
-        for (first, shard) in state.shards.0.iter_mut().enumerate() {
-            shard.nodes = (first..first + REPLICAS).map(|node| node % NODES).collect();
-        }
 
         let data_shards = match planted {
             None => DATA_SHARDS[(seed % DATA_SHARDS.len() as u64) as usize],
@@ -348,6 +354,7 @@ impl World {
         };
         state.fast_node = (state.random.next_u64() % NODES as u64) as usize;
         let tenant_home = (data_shards > 1 && state.random.below(3) == 0).then_some(ShardId(2));
+        let replace_after = Duration::from_millis(2_000 + state.random.below(3_000));
 
         let state = Arc::new(Mutex::new(state));
         let topology = CurrentTopology::pending();
@@ -357,6 +364,7 @@ impl World {
             planted,
             data_shards,
             workers,
+            replace_after,
             tenant_home,
             has_services: false,
             topology,
@@ -383,9 +391,11 @@ impl World {
         (0..=self.data_shards).map(ShardId)
     }
 
-    /// Returns the nodes that should have the replicas of a shard.
+    /// Returns the nodes that have the voters of a shard.
     pub(crate) fn nodes_of(&self, shard: ShardId) -> Vec<usize> {
-        self.state().shards[shard].nodes.iter().copied().collect()
+        BTreeSet::from_iter(self.state().shards[shard].voters.values().copied())
+            .into_iter()
+            .collect()
     }
 
     /// Locks the state. The lock is not reentrant, so no product code may run while it is held.
@@ -455,6 +465,10 @@ impl World {
         Some(Process { world: self.clone(), node, id })
     }
 
+    pub(crate) fn cluster_node(&self, node: usize) -> Option<cluster::Node> {
+        self.state().machines[node].running.as_ref()?.cluster_node.clone()
+    }
+
     pub(crate) fn raft(&self, shard: ShardId, node: usize) -> Option<Shard> {
         self.state().machines[node].replicas[shard].raft.clone()
     }
@@ -474,4 +488,9 @@ impl World {
 
 pub(crate) fn node_name(node: usize) -> String {
     format!("n{node}")
+}
+
+/// Returns the node with a name, which is also its address.
+pub(crate) fn node_at(address: &str) -> usize {
+    (0..NODES).find(|node| node_name(*node) == address).expect("only the nodes have addresses")
 }

@@ -5,7 +5,7 @@ use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, Stabl
 use simulation::{PlantedFault, run, run_handovers, run_promotion, run_services};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 22] = [
+const COVERAGE: [&str; 26] = [
     "complete handovers",
     "AMQP deliveries",
     "telemetry messages",
@@ -21,6 +21,10 @@ const COVERAGE: [&str; 22] = [
     "failovers of data shards",
     "leadership transfers of data shards",
     "moved replicas",
+    "replaced replicas",
+    "balancing steps",
+    "lost nodes",
+    "removed nodes",
     "bursts during moves",
     "complete copies of partitions",
     "moves from the home with open transactions",
