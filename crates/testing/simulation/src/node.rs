@@ -104,6 +104,7 @@ async fn start_cluster_node(process: Process) {
             workers.clone(),
         ));
     }
+    process.spawn(observer::check_losses(process.clone(), node.clone()));
     process.spawn(observer::count_balancing_steps(process.clone(), node));
 }
 

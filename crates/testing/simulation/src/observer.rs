@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use broker_api::{ClusterNode, NodeEndpoint, ShardId, ShardNodes, ShardReplica, Topology};
 use cluster::{ClusterView, Node};
-use consensus::simulation::sleep;
+use consensus::simulation::{elapsed, sleep};
 use consensus::{NodeId, Shard, ShardStatus};
 
 use crate::world::{NODES, Process, REPLICAS, World, node_at, node_name};
@@ -78,6 +78,14 @@ pub(crate) fn is_member(world: &World, node: usize) -> bool {
     leaders.flat_map(|leader| leader.status().members).any(|it| it.member.name == node_name(node))
 }
 
+/// Returns `true` if no node has two replicas of data shards more than another.
+pub(crate) fn is_balanced(world: &World) -> bool {
+    let replicas = |node| {
+        world.shards().skip(1).filter(|shard| world.nodes_of(*shard).contains(&node)).count()
+    };
+    (0..NODES).all(|one| (0..NODES).all(|other| replicas(one) <= replicas(other) + 1))
+}
+
 /// Observes all shards until the end of the run.
 pub(crate) async fn run(world: World) {
     loop {
@@ -97,6 +105,36 @@ pub(crate) async fn count_balancing_steps(process: Process, node: Node) {
         let steps = node.metrics().balancing_steps;
         (counted..steps).for_each(|_| process.world.count("balancing steps"));
         counted = steps;
+    }
+}
+
+/// Checks that a node declares another lost only after it has led shard 0 for `replace_after`, and
+/// has had no report of that node in this time.
+pub(crate) async fn check_losses(process: Process, node: Node) {
+    let world = &process.world;
+    let mut views = node.view();
+    // An epoch that the next view shows for the first time has begun after the previous view.
+    let mut epoch = 0;
+    let mut epoch_began_after = elapsed();
+    let mut previous_view_at = elapsed();
+
+    while views.changed().await.is_ok() {
+        let view = views.borrow_and_update().clone();
+        if view.epoch != epoch {
+            epoch = view.epoch;
+            epoch_began_after = previous_view_at;
+        }
+        previous_view_at = elapsed();
+        if view.leader.as_deref() != Some(node.name()) {
+            continue;
+        }
+
+        for lost in view.nodes.iter().filter(|other| other.is_lost) {
+            let silence = Duration::from_millis(lost.silent_ms).min(elapsed() - epoch_began_after);
+            if silence < world.replace_after {
+                return world.fail(format!("{} counts as lost after {silence:?}", lost.name));
+            }
+        }
     }
 }
 

@@ -162,6 +162,10 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
     world.activity.notify_waiters();
     await_guarantees(world, &[Guarantee::Progress]).await;
     world.state().is_writing = false;
+    // The balancer waits for the end of a drain, and then moves one replica at a time.
+    if !wait_until(RECOVERY_LIMIT * 2, || observer::is_balanced(world)).await {
+        world.fail("the replicas of the data shards are not balanced".to_owned());
+    }
     for shard in world.shards() {
         if !wait_until(RECOVERY_LIMIT, || compare_replicas(world, shard)).await {
             world.fail(format!("the replicas of {shard:?} have not converged"));
