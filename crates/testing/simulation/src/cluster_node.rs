@@ -12,7 +12,7 @@ use consensus::{BoxFuture, Shard, ShardError, ShardOptions, Timing};
 use storage::replica::Replica;
 
 use crate::world::{NODES, Process, World, node_name};
-use crate::{node, observer, tasks};
+use crate::{disk_space, node, observer, tasks};
 
 /// The resolution of tokio's timers, below which a server does not sleep either.
 const SLEEP_MIN: Duration = Duration::from_millis(1);
@@ -59,6 +59,9 @@ fn timing(world: &World) -> Timing {
 fn on_failed_start(process: &Process, shard: ShardId, error: &dyn std::error::Error) {
     if process.machine(|machine| machine.is_disk_faulty) {
         process.world.count("starts refused for damage");
+    } else if disk_space::has_refused_since_open(process, shard) {
+        // A new replica needs space for its first segment.
+        process.world.count("starts refused for lack of space");
     } else {
         process.world.fail(format!("node {} failed to start {shard:?}: {error}", process.node));
     }

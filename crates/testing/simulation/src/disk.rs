@@ -18,6 +18,7 @@ use storage_journal::JournalReplica;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::clock::HOUR_MS;
+use crate::disk_space::{self, FullDiskCounter};
 use crate::world::{EntryKind, PlantedFault, Process};
 
 /// The replicas compare their digests at the multiples of this index.
@@ -71,6 +72,12 @@ impl SimulatedReplica {
         &self.inner
     }
 
+    /// Like [`Self::journal`], for a call that can write.
+    fn writer(&self) -> &JournalReplica {
+        disk_space::assign(&self.process, self.shard);
+        self.journal()
+    }
+
     /// Checks that a new epoch does not start ahead of the virtual time, which would expire data early.
     fn check_clock(&self, own: ReplicaClocks, elapsed_ms: i64) {
         let world = &self.process.world;
@@ -105,6 +112,7 @@ pub(crate) fn is_current(journal: &JournalReplica, process: &Process, shard: Sha
 
 async fn maintain(replica: Arc<JournalReplica>, process: Process, shard: ShardId) {
     let world = &process.world;
+    let mut full_disks = FullDiskCounter::default();
     loop {
         sleep(world.millis(50..500)).await;
         process.wait_while_paused().await;
@@ -112,6 +120,8 @@ async fn maintain(replica: Arc<JournalReplica>, process: Process, shard: ShardId
             return;
         }
         process.enter();
+        disk_space::assign(&process, shard);
+        full_disks.observe(&process, shard);
         if world.below(3) == 0 {
             replica.idle();
         }
@@ -166,7 +176,7 @@ impl Replica for SimulatedReplica {
     }
 
     fn save_metadata(&self, metadata: Bytes, done: ReplicaCallback) {
-        self.journal().save_metadata(metadata, self.after_sync(done));
+        self.writer().save_metadata(metadata, self.after_sync(done));
     }
 
     fn append(&self, entries: Vec<Entry>, done: ReplicaCallback) {
@@ -183,12 +193,12 @@ impl Replica for SimulatedReplica {
                 appended.extend(kind.map(|kind| (entry.id.index, kind)));
             });
         }
-        self.journal().append(entries, self.after_sync(done));
+        self.writer().append(entries, self.after_sync(done));
     }
 
     fn truncate(&self, index: u64, done: ReplicaCallback) {
         self.process.world.count("truncations");
-        self.journal().truncate(index, self.after_sync(done));
+        self.writer().truncate(index, self.after_sync(done));
     }
 
     fn apply(&self, index: u64, done: ReplicaCallback) {
@@ -215,7 +225,7 @@ impl Replica for SimulatedReplica {
 
     fn purge(&self, id: EntryId, done: ReplicaCallback) {
         self.process.world.count("purges");
-        self.journal().purge(id, self.after_sync(done));
+        self.writer().purge(id, self.after_sync(done));
     }
 
     fn lead(&self, epoch: u64, elapsed_ms: i64, inner: Arc<dyn Proposer>) -> Arc<dyn Engine> {
@@ -244,13 +254,13 @@ impl Replica for SimulatedReplica {
     }
 
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>) {
-        self.journal().export(done);
+        self.writer().export(done);
     }
 
     fn import(&self) -> Box<dyn SnapshotSink> {
         let process = self.process.clone();
         let shard = self.shard;
-        Box::new(SlowSink { inner: self.journal().import(), process, shard })
+        Box::new(SlowSink { inner: self.writer().import(), process, shard })
     }
 
     fn damage(&self) -> Vec<Damage> {
@@ -271,7 +281,7 @@ impl Replica for SimulatedReplica {
 
     fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>) {
         self.process.world.count("fetched chunks of records");
-        self.journal().import_records(records, done);
+        self.writer().import_records(records, done);
     }
 
     fn close(&self) {
@@ -295,6 +305,7 @@ impl SnapshotSink for SlowSink {
     fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback) {
         let process = self.process.clone();
         process.enter();
+        disk_space::assign(&process, self.shard);
         let delayed: ReplicaCallback = Box::new(move |result| {
             let delay = sleep(process.world.millis(0..20));
             process.spawn(async move {
@@ -307,6 +318,7 @@ impl SnapshotSink for SlowSink {
 
     fn install(self: Box<Self>, done: ReplicaCallback) {
         self.process.enter();
+        disk_space::assign(&self.process, self.shard);
         self.process.world.count("snapshots");
         self.process.replica(self.shard, |replica| replica.appended.clear());
         self.inner.install(done);

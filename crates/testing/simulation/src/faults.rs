@@ -10,7 +10,7 @@ use storage_journal::vfs::Vfs;
 
 use crate::clock::{HOUR_MS, wait_until};
 use crate::world::{Machine, NODES, PlantedFault, World};
-use crate::{damage, node, node_changes, observer, operator};
+use crate::{damage, disk_space, node, node_changes, observer, operator};
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {
@@ -21,6 +21,7 @@ enum Fault {
     Isolation,
     OneWayPartition,
     NetworkDelay,
+    PacketLoss,
     SlowDisk,
     FullDisk,
     FullQuorum,
@@ -37,11 +38,12 @@ enum Fault {
 }
 
 /// The faults that can overlap with any other.
-const MILD: [Fault; 7] = [
+const MILD: [Fault; 8] = [
     Fault::Pause,
     Fault::Isolation,
     Fault::OneWayPartition,
     Fault::NetworkDelay,
+    Fault::PacketLoss,
     Fault::SlowDisk,
     Fault::ClockJump,
     Fault::LeadershipTransfer,
@@ -148,14 +150,20 @@ async fn inject(world: &World, fault: Fault) {
             sleep(length).await;
             set(any, &|machine| machine.network_delay = Duration::ZERO);
         }
+        Fault::PacketLoss => {
+            let loss_per_mille = world.choose(&[20, 100, 300]);
+            set(any, &|machine| machine.loss_per_mille = loss_per_mille);
+            sleep(length).await;
+            set(any, &|machine| machine.loss_per_mille = 0);
+        }
         Fault::SlowDisk => {
             let delay = world.millis(5..world.choose(&[200, 4_000]));
             set(storage, &|machine| machine.sync_delay = delay);
             sleep(length).await;
             set(storage, &|machine| machine.sync_delay = Duration::ZERO);
         }
-        Fault::FullDisk => target.fill(&[storage]).await,
-        Fault::FullQuorum => target.fill(&world.nodes_of(shard)).await,
+        Fault::FullDisk => disk_space::fill(world, &[storage], length).await,
+        Fault::FullQuorum => disk_space::fill(world, &world.nodes_of(shard), length).await,
         Fault::FlippedBits => damage::flip_bits(world, shard, storage).await,
         Fault::CorruptDisk | Fault::WipedDisk => {
             target.replace_disk(matches!(fault, Fault::CorruptDisk)).await;
@@ -273,17 +281,6 @@ impl Target<'_> {
         for &node in nodes {
             sleep(self.length / nodes.len() as u32).await;
             node::start(world, node);
-        }
-    }
-
-    async fn fill(&self, nodes: &[usize]) {
-        let disks: Vec<_> = nodes.iter().flat_map(|node| self.disks(*node)).collect();
-        for disk in &disks {
-            disk.set_capacity(Some(disk.used_bytes()));
-        }
-        sleep(self.length).await;
-        for disk in &disks {
-            disk.set_capacity(None);
         }
     }
 

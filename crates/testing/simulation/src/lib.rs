@@ -28,7 +28,10 @@
 //! tasks      runs the tasks of services and local clients
 //! blocking   a second thread for code that blocks for its writes
 //! disk       a replica with latency, digests and planted faults
+//! disk_space the space that the replicas of a machine share
 //! network    ordered connections with delays and partitions
+//! link       the bandwidth and the packet loss between two nodes
+//! limits     the sizes of the disks and the bandwidths of the machines
 //! world      the machines, the history and the counters of a run
 //! random     seeded bytes in place of those of the system
 //! clock      virtual time, also for `Instant::now`
@@ -41,9 +44,12 @@ mod clock;
 mod cluster_node;
 mod damage;
 mod disk;
+mod disk_space;
 mod faults;
 mod handovers;
 mod kernel;
+mod limits;
+mod link;
 mod network;
 mod node;
 mod node_changes;

@@ -10,6 +10,7 @@ use storage_journal::random::Random;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 use crate::clock::wait_until;
+use crate::link::Link;
 use crate::world::{Port, Process, Sender, WorkerEvent, World, node_at};
 
 const RETRANSMISSION: Duration = Duration::from_millis(100);
@@ -36,6 +37,7 @@ fn pipe(
 ) -> Sender {
     let (sender, mut queue) = unbounded_channel();
     let route = [from, to].map(|process| process.map(|process| process.node));
+    let link = Link::of(world, route);
     let world = world.clone();
     let mut random = Random::new(world.random().into());
 
@@ -57,7 +59,7 @@ fn pipe(
             }
         }
     });
-    Sender(sender, from.cloned())
+    Sender(sender, from.cloned(), link)
 }
 
 /// Connects to a random worker of a node. Returns `None` if that node is down or out of reach.
@@ -92,8 +94,12 @@ pub(crate) fn inbox() -> (impl FnMut(Option<Bytes>) + Send + 'static, UnboundedR
 
 impl FrameSender for Sender {
     fn send_all(&mut self, frames: Vec<Bytes>) -> BoxFuture<'_, io::Result<()>> {
-        frames.into_iter().for_each(|frame| Self::send(self, frame));
-        Box::pin(std::future::ready(Ok(())))
+        Box::pin(async move {
+            for frame in frames {
+                self.send_with_backpressure(frame).await;
+            }
+            Ok(())
+        })
     }
 }
 

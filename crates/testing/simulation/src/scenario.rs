@@ -11,7 +11,9 @@ use storage::replica::Replica;
 
 use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, World};
-use crate::{clients, disk, faults, handovers, observer, operator, promotion, random, slow_nodes};
+use crate::{
+    clients, disk, faults, handovers, limits, observer, operator, promotion, random, slow_nodes,
+};
 
 /// New faults begin for this long.
 const FAULT_PHASE: Duration = Duration::from_secs(8);
@@ -49,6 +51,10 @@ impl Report {
 /// Simulates a cluster on the calling thread.
 pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     let world = World::new(seed, planted);
+    // A planted fault does not involve the limits, and its test runs many seeds.
+    if planted.is_none() {
+        limits::choose(&world);
+    }
     report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
 }
 
@@ -56,6 +62,7 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
 pub fn run_services(seed: u64, planted: Option<PlantedFault>) -> Report {
     random::assert_replaced();
     let world = World::new(seed, planted).with_services();
+    limits::choose(&world);
     report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
 }
 

@@ -352,7 +352,7 @@ impl Endpoint {
         let (to_server, requests) = unbounded_channel();
         let (to_client, answers) = unbounded_channel();
         let end = |sender, queue| Connection {
-            sender: Box::new(Sender(sender, None)),
+            sender: Box::new(Sender(sender, None, None)),
             receiver: Box::new(Delayed {
                 queue,
                 delay,

@@ -22,6 +22,8 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::clock::{Reading, timeout};
+use crate::limits::Limits;
+use crate::link::Link;
 
 /// The number of voters of a shard.
 pub(crate) const REPLICAS: usize = 3;
@@ -93,12 +95,28 @@ pub(crate) enum Port {
 
 /// Sends data on a connection, with the time of sending. Dropping it closes the connection.
 #[derive(Debug)]
-pub(crate) struct Sender(pub(crate) UnboundedSender<(Duration, Bytes)>, pub(crate) Option<Process>);
+pub(crate) struct Sender(
+    pub(crate) UnboundedSender<(Duration, Bytes)>,
+    pub(crate) Option<Process>,
+    pub(crate) Option<Link>,
+);
 
 impl Sender {
     pub(crate) fn send(&self, data: impl Into<Bytes>) {
         if self.1.as_ref().is_none_or(Process::is_alive) {
-            let _ = self.0.send((elapsed(), data.into()));
+            let data = data.into();
+            let sent = self.2.as_ref().map_or_else(elapsed, |link| link.transmit(data.len()));
+            let _ = self.0.send((sent, data));
+        }
+    }
+
+    /// Like [`Self::send`], but waits while the queue of the link is full.
+    pub(crate) async fn send_with_backpressure(&self, data: Bytes) {
+        let is_alive = || self.1.as_ref().is_none_or(Process::is_alive);
+        let Some(link) = self.2.as_ref().filter(|_| is_alive()) else { return self.send(data) };
+        let sent = link.transmit_in_turns(data.len()).await;
+        if is_alive() {
+            let _ = self.0.send((sent, data));
         }
     }
 }
@@ -219,6 +237,8 @@ pub(crate) struct Replica {
     pub(crate) disk: Option<SimFs>,
     /// For [`PlantedFault::EarlyAcknowledgement`]: the content that a power loss leaves.
     pub(crate) durable_disk: Option<SimFs>,
+    /// The writes that the disk had refused for lack of space when the replica was last opened.
+    pub(crate) refusals_before_open: u64,
     /// The entries that are appended and not yet applied.
     pub(crate) appended: BTreeMap<u64, EntryKind>,
     /// `true` if the consensus is about to lose the next proposal.
@@ -246,6 +266,13 @@ pub(crate) struct Machine {
     pub(crate) skew_ms: i64,
     pub(crate) sync_delay: Duration,
     pub(crate) network_delay: Duration,
+    pub(crate) limits: Limits,
+    /// The packets that its links lose because of an injected fault.
+    pub(crate) loss_per_mille: u64,
+    /// The time at which the link to each node will have sent its queue.
+    pub(crate) links_busy_until: [Duration; NODES],
+    /// The space that another program takes on its disk.
+    pub(crate) foreign_bytes: usize,
 }
 
 impl Machine {

@@ -5,7 +5,7 @@ use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, Stabl
 use simulation::{PlantedFault, run, run_handovers, run_promotion, run_services};
 
 /// The situations that the seeds must reach.
-const COVERAGE: [&str; 26] = [
+const COVERAGE: &[&str] = &[
     "complete handovers",
     "AMQP deliveries",
     "telemetry messages",
@@ -15,6 +15,9 @@ const COVERAGE: [&str; 26] = [
     "leaders whose downtime is overruled",
     "snapshots",
     "purges",
+    "full disks",
+    "lost packets",
+    "waits for a full link",
     "equal digests",
     "fetched chunks of records",
     "followers that forget entries",

@@ -1,0 +1,37 @@
+//! The size of a machine's disk and the quality of its links.
+
+use crate::world::{NODES, World};
+
+const KIB: u64 = 1 << 10;
+/// The usual size of a replica, most of which is its manifest. A snapshot needs as much again.
+const REPLICA_BYTES: u64 = 1_536 * KIB;
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The size of the disk that the replicas of the machine share.
+    pub(crate) disk_bytes: u64,
+    /// The bandwidth of each link to or from the machine, unless the other end has less.
+    pub(crate) bytes_per_second: u64,
+    /// The packets that these links lose without an injected fault.
+    pub(crate) loss_per_mille: u64,
+}
+
+impl Default for Limits {
+    /// Returns limits that no load reaches.
+    fn default() -> Self {
+        Self { disk_bytes: 1 << 30, bytes_per_second: 1 << 30, loss_per_mille: 0 }
+    }
+}
+
+/// Gives each machine limits that the load reaches, but with which its replicas can catch up.
+pub(crate) fn choose(world: &World) {
+    let replicas = world.shards().count() as u64;
+    for node in 0..NODES {
+        let limits = Limits {
+            disk_bytes: replicas * REPLICA_BYTES + world.choose(&[2_560, 3_072, 8_192]) * KIB,
+            bytes_per_second: world.choose(&[512, 2_048, 16_384]) * KIB,
+            loss_per_mille: world.choose(&[0, 0, 0, 2]),
+        };
+        world.state().machines[node].limits = limits;
+    }
+}
