@@ -269,6 +269,7 @@ simulate: toolchain ## resilience: simulate a cluster under faults for each of t
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --services
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --handovers
 	cargo run -q --profile simulation --locked -p simulation -- 0..30 --slow
+	cargo run -q --profile simulation --locked -p simulation -- 0..100 --tight
 
 embeddings: toolchain console clients ## checks: semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings

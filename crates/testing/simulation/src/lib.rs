@@ -12,6 +12,7 @@
 //! faults     the injected faults
 //! slow_nodes disks and links that stay slow
 //! handovers  planned changes of leaders
+//! catch_up   the check that all replicas are in sync after the faults
 //! damage     flipped bits, and the check of their repair
 //! node_changes
 //!            nodes that are lost, removed or demoted
@@ -39,6 +40,7 @@
 #![cfg(target_os = "linux")]
 
 mod blocking;
+mod catch_up;
 mod clients;
 mod clock;
 mod cluster_node;
@@ -67,5 +69,7 @@ mod worker;
 mod world;
 
 use allocator as _;
-pub use scenario::{Report, run, run_handovers, run_promotion, run_services, run_slow_nodes};
+pub use scenario::{
+    Report, run, run_handovers, run_promotion, run_services, run_slow_nodes, run_tight,
+};
 pub use world::PlantedFault;

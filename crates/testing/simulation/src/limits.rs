@@ -1,5 +1,6 @@
 //! The size of a machine's disk and the quality of its links.
 
+use crate::disk_space;
 use crate::world::{NODES, World};
 
 const KIB: u64 = 1 << 10;
@@ -34,4 +35,20 @@ pub(crate) fn choose(world: &World) {
         };
         world.state().machines[node].limits = limits;
     }
+}
+
+/// Leaves one machine too little space for a snapshot, or too little bandwidth for the load. The
+/// other machines form a quorum of each shard, so the clients must still make progress.
+pub(crate) fn tighten(world: &World) {
+    let node = world.below(NODES);
+    let mut limits = world.state().machines[node].limits;
+    if world.below(2) == 0 {
+        let used_bytes = disk_space::used_bytes(&world.state().machines[node]) as u64;
+        limits.disk_bytes = used_bytes + world.choose(&[256, 512, 1_024]) * KIB;
+    } else {
+        limits.bytes_per_second = world.choose(&[16, 32, 64]) * KIB;
+    }
+
+    world.note(format!("node {node} gets the {limits:?}"));
+    world.state().machines[node].limits = limits;
 }

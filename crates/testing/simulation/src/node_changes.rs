@@ -8,7 +8,7 @@ use storage_journal::sim::CrashModel;
 
 use crate::clock::wait_until;
 use crate::world::World;
-use crate::{node, observer, operator};
+use crate::{catch_up, node, observer, operator};
 
 /// The longest wait for the end of earlier changes. The fault is skipped after it.
 const START_LIMIT: Duration = Duration::from_secs(5);
@@ -26,7 +26,7 @@ pub(crate) async fn lose(world: &World, node: usize) {
     if wait_until(REACTION_LIMIT, is_replaced).await {
         world.count("lost nodes");
     } else {
-        world.fail(format!("the replicas of lost node {node} have not been replaced"));
+        catch_up::report(world, format!("the replicas of lost node {node} have not been replaced"));
     }
     node::start(world, node);
 }
@@ -70,7 +70,8 @@ pub(crate) async fn demote(world: &World, node: usize) {
 /// Waits until all shards have their replicas again. None may lose a voter afterwards.
 async fn await_return(world: &World, node: usize) {
     if !wait_until(REACTION_LIMIT, || observer::is_complete(world)).await {
-        world.fail(format!("the cluster is incomplete after the return of node {node}"));
+        let text = format!("the cluster is incomplete after the return of node {node}");
+        catch_up::report(world, text);
     }
     world.state().is_node_leaving = false;
 }

@@ -2,17 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::time::Duration;
 
 use broker_api::ShardId;
 use consensus::simulation::{self, elapsed, sleep, spawn};
 use history::{Event, Guarantee, Outcome, Violation};
 use storage::replica::Replica;
+use storage_journal::JournalReplica;
 
 use crate::clock::{Reading, wait_until};
-use crate::world::{EntryKind, NODES, PlantedFault, World};
+use crate::world::{EntryKind, NODES, PlantedFault, Process, World};
 use crate::{
-    clients, disk, faults, handovers, limits, observer, operator, promotion, random, slow_nodes,
+    catch_up, clients, disk, faults, handovers, limits, observer, operator, promotion, random,
+    slow_nodes,
 };
 
 /// New faults begin for this long.
@@ -56,6 +59,17 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
         limits::choose(&world);
     }
     report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
+}
+
+/// Like [`run`], with one machine whose limits can keep its replicas from catching up.
+pub fn run_tight(seed: u64) -> Report {
+    let world = World::new(seed, None).with_weak_machine();
+    limits::choose(&world);
+    let faults = async {
+        limits::tighten(&world);
+        random_faults(&world, seed).await;
+    };
+    report(&world, || simulation::run(seed, scenario(&world, faults)))
 }
 
 /// Like [`run`], with mailboxes, edge sync and their clients.
@@ -168,15 +182,18 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
     world.state().is_healed = true;
     world.activity.notify_waiters();
     await_guarantees(world, &[Guarantee::Progress]).await;
+    catch_up::check(world, RECOVERY_LIMIT).await;
+
     world.state().is_writing = false;
     // The balancer waits for the end of a drain, and then moves one replica at a time.
     if !wait_until(RECOVERY_LIMIT * 2, || observer::is_balanced(world)).await {
-        world.fail("the replicas of the data shards are not balanced".to_owned());
+        catch_up::report(world, "the replicas of the data shards are not balanced".to_owned());
     }
     for shard in world.shards() {
-        if !wait_until(RECOVERY_LIMIT, || compare_replicas(world, shard)).await {
-            world.fail(format!("the replicas of {shard:?} have not converged"));
+        if !wait_until(RECOVERY_LIMIT, || has_converged(world, shard)).await {
+            catch_up::report(world, format!("the replicas of {shard:?} have not converged"));
         }
+        compare_digests(world, shard);
     }
     await_guarantees(world, &[Guarantee::NoLoss, Guarantee::NoTornTransaction]).await;
     world.record(Event::Finished);
@@ -193,22 +210,27 @@ async fn await_guarantees(world: &World, guarantees: &[Guarantee]) {
     }
 }
 
-/// Compares the digests and returns `true` if all replicas vote and have applied the same entries.
-fn compare_replicas(world: &World, shard: ShardId) -> bool {
+fn running_replicas(world: &World, shard: ShardId) -> Vec<(Process, Arc<JournalReplica>)> {
     let replica = |node| {
         let process = world.process(node)?;
         let replica = process.replica(shard, |replica| replica.journal.clone())?;
-        Some((replica.state().applied, replica, process))
+        Some((process, replica))
     };
-    let replicas: Vec<_> = (0..NODES).filter_map(replica).collect();
-    if !observer::is_complete(world) || replicas.windows(2).any(|pair| pair[0].0 != pair[1].0) {
-        return false;
-    }
-    for (_, replica, process) in &replicas {
+    (0..NODES).filter_map(replica).collect()
+}
+
+/// Returns `true` if all replicas vote and have applied the same entries.
+fn has_converged(world: &World, shard: ShardId) -> bool {
+    let replicas = running_replicas(world, shard);
+    let applied = Vec::from_iter(replicas.iter().map(|(_, replica)| replica.state().applied));
+    observer::is_complete(world) && applied.windows(2).all(|pair| pair[0] == pair[1])
+}
+
+fn compare_digests(world: &World, shard: ShardId) {
+    for (process, replica) in running_replicas(world, shard) {
         process.enter();
-        disk::compare_digest(replica, process, shard);
+        disk::compare_digest(&replica, &process, shard);
     }
-    true
 }
 
 /// Counts the committed groups that belong to an old epoch or follow a gap.

@@ -334,6 +334,8 @@ pub(crate) struct World {
     pub(crate) tenant_home: Option<ShardId>,
     /// `true` if the kernels run mailboxes and edge sync.
     pub(crate) has_services: bool,
+    /// `true` if the limits of one machine can keep its replicas from catching up.
+    pub(crate) has_weak_machine: bool,
     /// The description of the cluster, which all nodes share.
     pub(crate) topology: CurrentTopology,
 }
@@ -394,6 +396,7 @@ impl World {
             replace_after,
             tenant_home,
             has_services: false,
+            has_weak_machine: false,
             topology,
         }
     }
@@ -402,6 +405,10 @@ impl World {
     pub(crate) fn with_services(self) -> Self {
         let data_shards = self.data_shards.max(2);
         Self { has_services: true, data_shards, tenant_home: Some(ShardId(2)), ..self }
+    }
+
+    pub(crate) fn with_weak_machine(self) -> Self {
+        Self { has_weak_machine: true, ..self }
     }
 
     /// Returns the world of a promoted standby. Its ids are above all that this one will use.

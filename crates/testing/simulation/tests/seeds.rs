@@ -2,7 +2,7 @@
 #![cfg(target_os = "linux")]
 
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
-use simulation::{PlantedFault, run, run_handovers, run_promotion, run_services};
+use simulation::{PlantedFault, run, run_handovers, run_promotion, run_services, run_tight};
 
 /// The situations that the seeds must reach.
 const COVERAGE: &[&str] = &[
@@ -83,6 +83,12 @@ fn promotion_keeps_the_writes_up_to_its_point() {
 #[test]
 fn planned_handovers_disconnect_nobody() {
     assert_eq!(run_handovers(0).findings(), [""; 0]);
+}
+
+/// `make simulate` runs more seeds.
+#[test]
+fn weak_machine_breaks_no_guarantee() {
+    assert_eq!(run_tight(0).findings(), [""; 0]);
 }
 
 #[test]

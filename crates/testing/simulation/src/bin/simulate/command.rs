@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers] [--break-rule 1|3|4|6|relay|clock]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--tight] [--break-rule 1|3|4|6|relay|clock]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
@@ -20,6 +20,7 @@ const USAGE: &str =
   --services    run mailboxes and edge sync
   --slow        keep the disks or the links slow, on all nodes and then on a leader
   --handovers   inject no faults, and check that planned handovers disconnect nobody
+  --tight       limit one machine so much that its replicas need not catch up
   --break-rule  plant a fault, which the checks should detect";
 
 #[derive(Default)]
@@ -30,6 +31,7 @@ enum Scenario {
     Services,
     SlowNodes,
     Handovers,
+    Tight,
 }
 
 #[derive(Default)]
@@ -52,6 +54,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
             "--services" => options.scenario = Scenario::Services,
             "--slow" => options.scenario = Scenario::SlowNodes,
             "--handovers" => options.scenario = Scenario::Handovers,
+            "--tight" => options.scenario = Scenario::Tight,
             "--replay" => options.replays = true,
             "--break-rule" => {
                 options.planted = Some(match arguments.next()?.as_str() {
@@ -83,6 +86,7 @@ fn simulate(options: &Options) -> io::Result<usize> {
             Scenario::Services => simulation::run_services(seed, options.planted),
             Scenario::SlowNodes => simulation::run_slow_nodes(seed),
             Scenario::Handovers => simulation::run_handovers(seed),
+            Scenario::Tight => simulation::run_tight(seed),
             Scenario::Protocols => simulation::run(seed, options.planted),
         };
         let report = run();
