@@ -19,10 +19,12 @@ use storage::{
 };
 
 use crate::file_set::{FilePins, FileSet};
+use crate::format::tier_rows::{self, ObjectExtent, TierEpoch, TierRowError};
 use crate::fs::vfs::{Lock, Vfs};
 use crate::leader::{Leader, WritePause};
 use crate::maintenance::Maintenance;
 use crate::metrics::{MetricsSnapshot, QueueStats};
+use crate::objects::ObjectInfo;
 use crate::open::{OpenError, OpenedDir, open};
 use crate::options::Options;
 use crate::read_state::ReadState;
@@ -207,6 +209,49 @@ impl JournalEngine {
         crate::uploader::Uploader::new(self.read_state.clone(), engine)
     }
 
+    /// Like [`Engine::export`], but commits through `engine`, as an uploader does.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Engine::export`].
+    pub fn export_through(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        request: &storage::PartRequest,
+    ) -> Result<storage::LogPart, ReadError> {
+        if let Some(part) = sharing::export(&self.read_state, engine, log, request)? {
+            return Ok(part);
+        }
+        self.read_state.reader(log).query().export(log, request, self.clock_ms())
+    }
+
+    /// Like [`Engine::adopt`], but commits through `engine`, as an uploader does.
+    ///
+    /// # Errors
+    ///
+    /// Returns the errors of [`Engine::adopt`].
+    pub fn adopt_through(
+        &self,
+        engine: &dyn Engine,
+        log: LogId,
+        part: &mut storage::LogPart,
+    ) -> Result<bool, ReadError> {
+        Ok(sharing::adopt(&self.read_state, engine, log, part)?)
+    }
+
+    /// Returns the object of each extent in the object tier. It reads all their rows, and is meant
+    /// for tests.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`TierRowError`] if a row cannot be decoded.
+    pub fn referenced_objects(&self) -> Result<Vec<ObjectInfo>, TierRowError> {
+        let Some(epoch) = TierEpoch::of(self)? else { return Ok(Vec::new()) };
+        let rows = self.scan(tier_rows::EXTENTS, &[], usize::MAX);
+        rows.into_iter().map(|row| Ok(ObjectExtent::decode(row)?.object(epoch))).collect()
+    }
+
     /// Sets whether the shard is about to be removed, so that its obsolete objects are deleted
     /// without a delay. Returns `true` if it is, and has none left.
     pub fn retire(&self, is_retiring: bool) -> bool {
@@ -369,14 +414,11 @@ impl Engine for JournalEngine {
         log: LogId,
         request: &storage::PartRequest,
     ) -> Result<storage::LogPart, ReadError> {
-        if let Some(part) = sharing::export(&self.read_state, self, log, request)? {
-            return Ok(part);
-        }
-        self.read_state.reader(log).query().export(log, request, self.clock_ms())
+        self.export_through(self, log, request)
     }
 
     fn adopt(&self, log: LogId, part: &mut storage::LogPart) -> Result<bool, ReadError> {
-        Ok(sharing::adopt(&self.read_state, self, log, part)?)
+        self.adopt_through(self, log, part)
     }
 
     fn clock_ms(&self) -> i64 {
