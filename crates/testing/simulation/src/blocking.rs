@@ -1,4 +1,5 @@
-//! Runs product code that blocks for its writes, such as the recovery of a kernel.
+//! Runs product code that blocks for its writes or for the object store, such as the recovery of a
+//! kernel.
 //!
 //! Only the tasks of the simulation can complete a write, so such code runs on a second thread. The
 //! two threads take turns, so the run stays deterministic.
@@ -7,6 +8,7 @@ use std::cell::RefCell;
 use std::ops::Range;
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use broker_api::ShardId;
 use bytes::Bytes;
@@ -14,21 +16,47 @@ use model::filter::Filter;
 use model::subject::Subject;
 use storage::{
     Bounds, ClockFault, CommitCallback, Committed, Damage, Engine, EngineStats, IndexMemory,
-    LoadTask, LogId, Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch,
-    StoredCursor, SubjectSpan, SubmitError, Table, WriteBatch,
+    LoadTask, LogId, LogPart, Offset, Op, PartRequest, ReadError, ReadLimits, Reference,
+    RetentionPolicy, StoredBatch, StoredCursor, SubjectSpan, SubmitError, Table, WriteBatch,
 };
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use crate::clock::Reading;
+use crate::tier::as_journal;
 use crate::world::{PlantedFault, Process, World};
 
 type WriteResult = Result<Committed, SubmitError>;
 
+/// What the second thread waits for.
+enum Wait {
+    Write(WriteBatch, mpsc::Sender<WriteResult>),
+    Time(Duration),
+}
+
+/// The process of the second thread has ended during a wait.
+#[derive(Debug)]
+pub(crate) struct ProcessEnded;
+
 /// The ends of the channels that the second thread holds.
 struct Channels {
-    writes: mpsc::Sender<WriteBatch>,
-    results: mpsc::Receiver<(WriteResult, Reading)>,
+    waits: mpsc::Sender<Wait>,
+    /// The clocks at the end of each wait.
+    turns: mpsc::Receiver<Reading>,
+}
+
+impl Channels {
+    /// Lets the thread of the simulation run until the wait is over.
+    fn wait(&self, wait: Wait) -> Result<(), ProcessEnded> {
+        self.waits.send(wait).map_err(|_| ProcessEnded)?;
+        self.turns.recv().map_err(|_| ProcessEnded)?.enter();
+        Ok(())
+    }
+}
+
+/// Waits for a span of virtual time on a second thread. Returns at once on that of the simulation.
+pub(crate) fn sleep(duration: Duration) -> Result<(), ProcessEnded> {
+    CHANNELS.with_borrow(|it| it.as_ref().map_or(Ok(()), |it| it.wait(Wait::Time(duration))))
 }
 
 thread_local! {
@@ -38,13 +66,13 @@ thread_local! {
 
 /// The second thread. If the process dies, its writes fail and the simulation waits for its end.
 struct SecondThread<T> {
-    results: Option<mpsc::Sender<(WriteResult, Reading)>>,
+    turns: Option<mpsc::Sender<Reading>>,
     thread: Option<JoinHandle<T>>,
 }
 
 impl<T> Drop for SecondThread<T> {
     fn drop(&mut self) {
-        self.results = None;
+        self.turns = None;
         drop(self.thread.take().map(JoinHandle::join));
     }
 }
@@ -55,24 +83,29 @@ pub(crate) async fn run<T: Send + 'static>(
     engine: &dyn Engine,
     function: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let (writes, next_write) = mpsc::channel();
-    let (next_result, results) = mpsc::channel();
+    let (waits, next_wait) = mpsc::channel();
+    let (next_turn, turns) = mpsc::channel();
     let reading = process.reading();
     let thread = thread::spawn(move || {
         reading.enter();
-        CHANNELS.set(Some(Channels { writes, results }));
+        CHANNELS.set(Some(Channels { waits, turns }));
         let output = function();
         CHANNELS.set(None);
         output
     });
-    let mut second = SecondThread { results: Some(next_result), thread: Some(thread) };
-    while let Ok(write) = next_write.recv() {
-        let (done, result) = oneshot::channel();
-        process.enter();
-        engine.submit(write, Box::new(move |result| drop(done.send(result))));
-        let result = result.await.expect("the engine completes every write");
+    let mut second = SecondThread { turns: Some(next_turn), thread: Some(thread) };
+    while let Ok(wait) = next_wait.recv() {
+        match wait {
+            Wait::Write(write, reply) => {
+                let (done, result) = oneshot::channel();
+                process.enter();
+                engine.submit(write, Box::new(move |result| drop(done.send(result))));
+                drop(reply.send(result.await.expect("the engine completes every write")));
+            }
+            Wait::Time(duration) => consensus::simulation::sleep(duration).await,
+        }
         process.wait_while_paused().await;
-        drop(second.results.as_ref().map(|results| results.send((result, process.reading()))));
+        let _ = second.turns.as_ref().map(|turns| turns.send(process.reading()));
     }
     let thread = second.thread.take().expect("only this function and `drop` take the thread");
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
@@ -160,17 +193,28 @@ impl Engine for TurnTakingEngine {
         }
         CHANNELS.with_borrow(|channels| {
             let Some(channels) = channels else { return self.inner.submit(write, done) };
-            let _ = channels.writes.send(write);
-            let Ok((result, reading)) = channels.results.recv() else {
-                return done(Err(SubmitError::Poisoned));
-            };
-            reading.enter();
-            done(result);
+            let (reply, result) = mpsc::channel();
+            done(match channels.wait(Wait::Write(write, reply)) {
+                Ok(()) => result.try_recv().expect("the result precedes the turn"),
+                Err(ProcessEnded) => Err(SubmitError::Poisoned),
+            });
         });
     }
 
     fn load(&self, task: LoadTask) {
         drop(self.loads.send(task));
+    }
+
+    fn export(&self, log: LogId, request: &PartRequest) -> Result<LogPart, ReadError> {
+        as_journal(&self.inner).export_through(self, log, request)
+    }
+
+    fn adopt(&self, log: LogId, part: &mut LogPart) -> Result<bool, ReadError> {
+        let is_adopted = as_journal(&self.inner).adopt_through(self, log, part)?;
+        if is_adopted {
+            self.world.count("parts whose objects another shard has adopted");
+        }
+        Ok(is_adopted)
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
@@ -184,7 +228,6 @@ impl Engine for TurnTakingEngine {
             -> Result<Vec<StoredBatch>, ReadError>;
         fn read_isolated(log: LogId, from: Offset, max_bytes: usize, isolation: storage::Isolation)
             -> Result<Vec<StoredBatch>, ReadError>;
-        fn export(log: LogId, request: &storage::PartRequest) -> Result<storage::LogPart, ReadError>;
         fn producers(log: LogId) -> Vec<storage::ProducerStatus>;
         fn note_purged(log: LogId, subject: &Subject, range: Range<Offset>);
         fn last_appended(log: LogId, filter: &Filter, range: Range<Offset>)

@@ -119,6 +119,15 @@ pub(crate) fn start(world: &World) {
     }
 }
 
+/// Starts a reader at the start of a log after a delay, so that it needs records of the object tier.
+pub(crate) fn start_late_reader(world: &World, name: &str, delay: Duration) {
+    let client = Client::new(world, name);
+    spawn(async move {
+        sleep(delay).await;
+        kafka::consume(client, kafka::LOG).await;
+    });
+}
+
 /// Starts the clients whose state only a planned handover keeps.
 pub(crate) fn start_feed(world: &World) {
     let client = |name: &str| Client::new(world, name);

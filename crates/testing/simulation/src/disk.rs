@@ -19,6 +19,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::clock::HOUR_MS;
 use crate::disk_space::{self, FullDiskCounter};
+use crate::tier;
 use crate::world::{EntryKind, PlantedFault, Process};
 
 /// The replicas compare their digests at the multiples of this index.
@@ -128,6 +129,7 @@ async fn maintain(replica: Arc<JournalReplica>, process: Process, shard: ShardId
         for _ in (0..4).take_while(|_| replica.maintain()) {
             world.count("maintenance steps");
         }
+        tier::check_objects(&replica, &process, shard);
         if world.planted == Some(PlantedFault::EarlyAcknowledgement) && world.below(4) == 0 {
             process
                 .replica(shard, |it| it.durable_disk = it.disk.as_ref().map(|disk| disk.fork(0)));
@@ -142,6 +144,7 @@ pub(crate) fn compare_digest(replica: &JournalReplica, process: &Process, shard:
     if !is_current(replica, process, shard) || process.machine(|machine| machine.is_disk_faulty) {
         return;
     }
+    tier::check_objects(replica, process, shard);
     match replica.digest() {
         Ok((None, _)) => {}
         Ok((Some(index), digest)) => {
@@ -153,6 +156,9 @@ pub(crate) fn compare_digest(replica: &JournalReplica, process: &Process, shard:
                     world.fail(format!("node {node} has another digest at {index} of {shard:?}"))
                 }
             }
+        }
+        Err(_) if tier::explains_read_error(world, replica) => {
+            world.count("digests that the bucket has prevented");
         }
         Err(error) => world.fail(format!("node {node} failed to compute a digest: {error}")),
     }

@@ -18,9 +18,9 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use crate::blocking::{self, TurnTakingEngine};
 use crate::clock::{self, timeout, wait_until};
-use crate::observer;
 use crate::services::Services;
 use crate::world::{CLIENT_PORT, PlantedFault, Process, WorkerEvent, WorkerSenders, World};
+use crate::{observer, tier};
 
 const TENANT: &str = "acme";
 
@@ -145,6 +145,7 @@ pub(crate) async fn supervise(
             Err(error) => return world.fail(format!("node {node} cannot open a kernel: {error}")),
         };
         let services = Services::start(&process, &workers, &tenants, registry);
+        tier::start_uploader(&process, shard, leadership.engine());
 
         if let Some(notice) = &mut notice {
             let is_handover = tokio::select! {

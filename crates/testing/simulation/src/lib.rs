@@ -27,6 +27,8 @@
 //! kernel     opens and closes the kernel of each epoch
 //! services   the mailboxes and the edge sync of a kernel
 //! tasks      runs the tasks of services and local clients
+//! tier       the uploader of a kernel, and the check of the objects
+//! bucket     an object store that is slow or fails
 //! blocking   a second thread for code that blocks for its writes
 //! disk       a replica with latency, digests and planted faults
 //! disk_space the space that the replicas of a machine share
@@ -40,6 +42,7 @@
 #![cfg(target_os = "linux")]
 
 mod blocking;
+mod bucket;
 mod catch_up;
 mod clients;
 mod clock;
@@ -65,6 +68,7 @@ mod sink;
 mod slow_nodes;
 mod standby_cluster;
 mod tasks;
+mod tier;
 mod worker;
 mod world;
 

@@ -14,7 +14,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use crate::disk::SimulatedReplica;
 use crate::worker::Worker;
 use crate::world::{Process, Replica, Running, WorkerEvent, WorkerSenders, World};
-use crate::{clock, cluster_node, disk_space, kernel, observer, tasks};
+use crate::{clock, cluster_node, disk_space, kernel, observer, tasks, tier};
 
 /// Posts the events of one shard's brokers to the workers.
 struct ShardEvents(ShardId, WorkerSenders);
@@ -118,7 +118,8 @@ pub(crate) fn open_replica(
     process.replica(shard, |replica| replica.refusals_before_open = disk.counts().full);
     disk_space::assign(process, shard);
 
-    let opened = JournalReplica::open_inline(Arc::new(disk), journal_options(&process.world));
+    let options = Options { tier: tier::open(&process.world), ..journal_options(&process.world) };
+    let opened = JournalReplica::open_inline(Arc::new(disk), options);
     let journal = Arc::new(opened.map_err(|error| match error {
         OpenError::DamagedReplica(_) => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => io::Error::other(error),

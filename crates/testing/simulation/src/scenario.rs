@@ -15,7 +15,7 @@ use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, Process, World};
 use crate::{
     catch_up, clients, disk, faults, handovers, limits, observer, operator, promotion, random,
-    slow_nodes,
+    slow_nodes, tier,
 };
 
 /// New faults begin for this long.
@@ -53,7 +53,7 @@ impl Report {
 
 /// Simulates a cluster on the calling thread.
 pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
-    let world = World::new(seed, planted);
+    let world = World::new(seed, planted).with_tier_of(seed);
     // A planted fault does not involve the limits, and its test runs many seeds.
     if planted.is_none() {
         limits::choose(&world);
@@ -63,7 +63,7 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
 
 /// Like [`run`], with one machine whose limits can keep its replicas from catching up.
 pub fn run_tight(seed: u64) -> Report {
-    let world = World::new(seed, None).with_weak_machine();
+    let world = World::new(seed, None).with_weak_machine().with_tier_of(seed);
     limits::choose(&world);
     let faults = async {
         limits::tighten(&world);
@@ -119,6 +119,7 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
 
     let events = std::mem::take(&mut state.events);
     let mut counts = state.counts.clone();
+    counts.extend(world.bucket.iter().flat_map(|bucket| bucket.counts()));
     let is_ok = |event: &&Event| matches!(event, Event::Sent { outcome: Outcome::Ok, .. });
     counts.insert("acknowledged messages", events.iter().filter(is_ok).count() as u64);
     counts.insert("skipped entries", state.shards.0.iter().map(|it| skipped(&it.committed)).sum());
@@ -131,6 +132,7 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
     }
     counts.insert("seeds with several workers", u64::from(world.workers > 1));
     counts.insert("seeds with several data shards", u64::from(world.data_shards > 1));
+    counts.insert("seeds with an object tier", u64::from(world.bucket.is_some()));
     counts.insert("seeds with a named tenant", u64::from(world.tenant_home.is_some()));
 
     Report {
@@ -146,6 +148,11 @@ async fn random_faults(world: &World, seed: u64) {
         clients::start_feed(world);
     }
 
+    tier::start_faults(world);
+    if world.bucket.is_some() {
+        clients::start_late_reader(world, "reader-during-faults", world.millis(3_000..8_000));
+    }
+
     let end = elapsed() + FAULT_PHASE;
     while elapsed() < end {
         sleep(world.millis(0..1_200)).await;
@@ -153,6 +160,9 @@ async fn random_faults(world: &World, seed: u64) {
     }
     if seed % FORGETTING_INTERVAL == 1 && world.planted.is_none() {
         faults::forget_entries(world).await;
+    }
+    if world.bucket.is_some() {
+        clients::start_late_reader(world, "reader-after-faults", Duration::ZERO);
     }
 }
 

@@ -21,6 +21,7 @@ use storage_journal::sim::SimFs;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
+use crate::bucket::Bucket;
 use crate::clock::{Reading, timeout};
 use crate::limits::Limits;
 use crate::link::Link;
@@ -41,6 +42,9 @@ const DATA_SHARDS: [u16; 8] = [1, 2, 3, 2, 1, 2, 2, 3];
 /// The numbers of workers per node that consecutive seeds have. The length has no common factor
 /// with that of [`DATA_SHARDS`], so all combinations occur.
 const WORKERS: [u16; 5] = [4, 1, 2, 4, 3];
+
+/// Whether consecutive seeds have an object tier. The length has no common factor with those above.
+const HAS_TIER: [bool; 7] = [false, true, false, true, false, false, true];
 
 /// One value for each shard.
 #[derive(Debug, Default)]
@@ -336,6 +340,8 @@ pub(crate) struct World {
     pub(crate) has_services: bool,
     /// `true` if the limits of one machine can keep its replicas from catching up.
     pub(crate) has_weak_machine: bool,
+    /// The bucket of the object tier, if the cluster has one.
+    pub(crate) bucket: Option<Arc<Bucket>>,
     /// The description of the cluster, which all nodes share.
     pub(crate) topology: CurrentTopology,
 }
@@ -397,6 +403,7 @@ impl World {
             tenant_home,
             has_services: false,
             has_weak_machine: false,
+            bucket: None,
             topology,
         }
     }
@@ -409,6 +416,12 @@ impl World {
 
     pub(crate) fn with_weak_machine(self) -> Self {
         Self { has_weak_machine: true, ..self }
+    }
+
+    /// Adds an object tier to some seeds without a planted fault.
+    pub(crate) fn with_tier_of(self, seed: u64) -> Self {
+        let has_tier = self.planted.is_none() && HAS_TIER[(seed % HAS_TIER.len() as u64) as usize];
+        Self { bucket: has_tier.then(|| Arc::new(Bucket::new(self.random()))), ..self }
     }
 
     /// Returns the world of a promoted standby. Its ids are above all that this one will use.

@@ -1,0 +1,201 @@
+//! The bucket of a cluster. Its store can be slow, fail, or succeed without answering.
+//!
+//! Only a second thread (see [`blocking`]) can wait for the store. The checks and the maintenance run
+//! on the thread of the simulation, so their requests can fail but take no time.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use storage::Downloads;
+use storage_journal::objects::{ObjectCallback, ObjectError, ObjectInfo, ObjectStore, SimStore};
+use storage_journal::random::Random;
+
+use crate::blocking;
+
+/// The ending of the objects with records. The others are claims and markers.
+const PACK_SUFFIX: &str = ".pack";
+
+/// How the store treats requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Condition {
+    Healthy,
+    Slow,
+    /// Half of all requests fail.
+    Unreliable,
+    /// Half of the writes fail, and have no effect.
+    RefusesWrites,
+    /// Half of the writes take effect, but time out.
+    LosesAnswers,
+}
+
+/// What happens to one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outcome {
+    Answered,
+    Failed,
+    Unanswered,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
+#[derive(Debug)]
+struct State {
+    condition: Condition,
+    random: Random,
+    last_failed_read: Option<Instant>,
+    counts: BTreeMap<&'static str, u64>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Bucket {
+    objects: SimStore,
+    state: Mutex<State>,
+}
+
+impl Bucket {
+    pub(crate) fn new(seed: u64) -> Self {
+        let state = State {
+            condition: Condition::Healthy,
+            random: Random::new(seed.into()),
+            last_failed_read: None,
+            counts: BTreeMap::new(),
+        };
+        Self { objects: SimStore::default(), state: Mutex::new(state) }
+    }
+
+    /// Returns the store for a tier. A tier is never freed, so the store does not own the bucket.
+    pub(crate) fn store(self: &Arc<Self>) -> Arc<dyn ObjectStore> {
+        Arc::new(Store(Arc::downgrade(self)))
+    }
+
+    pub(crate) fn set_condition(&self, condition: Condition) {
+        self.state().condition = condition;
+    }
+
+    /// Returns one of these objects that is missing or has another length.
+    pub(crate) fn find_missing(&self, objects: Vec<ObjectInfo>) -> Option<ObjectInfo> {
+        let stored = self.objects.objects();
+        let length = |name: &str| stored.get(name).map(|content| content.len() as u64);
+        objects.into_iter().find(|object| length(&object.name) != Some(object.length))
+    }
+
+    /// Returns `true` if a read has failed because of the [`Condition`] within a span of time.
+    pub(crate) fn has_failed_read(&self, within: Duration) -> bool {
+        self.state().last_failed_read.is_some_and(|time| time.elapsed() <= within)
+    }
+
+    /// Returns how often the requests have reached each situation of interest.
+    pub(crate) fn counts(&self) -> BTreeMap<&'static str, u64> {
+        self.state().counts.clone()
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn count(&self, name: &'static str) {
+        *self.state().counts.entry(name).or_default() += 1;
+    }
+
+    /// Returns the outcome and the duration of the next request.
+    fn choose(&self, access: Access) -> (Outcome, Duration) {
+        let mut state = self.state();
+        let is_hit = state.random.chance(50);
+        let outcome = match (state.condition, access) {
+            (Condition::Unreliable, _) | (Condition::RefusesWrites, Access::Write) if is_hit => {
+                Outcome::Failed
+            }
+            (Condition::LosesAnswers, Access::Write) if is_hit => Outcome::Unanswered,
+            (Condition::Healthy | Condition::Slow | Condition::Unreliable, _)
+            | (Condition::RefusesWrites | Condition::LosesAnswers, _) => Outcome::Answered,
+        };
+
+        let is_slow = state.condition == Condition::Slow || outcome == Outcome::Unanswered;
+        let limit_us = if is_slow { 1_500_000 } else { 20_000 };
+        (outcome, Duration::from_micros(state.random.below(limit_us)))
+    }
+
+    /// Stores or deletes an object in the middle of the request's duration.
+    fn write(&self, name: &str, content: Option<Bytes>) -> Result<(), ObjectError> {
+        let (outcome, duration) = self.choose(Access::Write);
+        // The request of a process that has ended meanwhile does not arrive.
+        if blocking::sleep(duration / 2).is_err() {
+            return Err(unavailable());
+        }
+
+        if name.ends_with(PACK_SUFFIX) {
+            self.count(match (&content, outcome) {
+                (Some(_), Outcome::Answered) => "uploads",
+                (Some(_), Outcome::Failed) => "failed uploads",
+                (Some(_), Outcome::Unanswered) => "uploads without an answer",
+                (None, Outcome::Answered | Outcome::Unanswered) => "deleted objects",
+                (None, Outcome::Failed) => "failed deletions of objects",
+            });
+        }
+        if outcome != Outcome::Failed {
+            self.objects.set(name, content);
+        }
+
+        let has_answer = blocking::sleep(duration / 2).is_ok() && outcome == Outcome::Answered;
+        if has_answer { Ok(()) } else { Err(unavailable()) }
+    }
+
+    /// Calls `done` at once, and then lets the caller wait. Other threads can wait for the same
+    /// download, and would block the simulation if it were incomplete.
+    fn read<T>(&self, done: ObjectCallback<T>, read: impl FnOnce(&SimStore, ObjectCallback<T>)) {
+        let (outcome, duration) = self.choose(Access::Read);
+        match outcome {
+            Outcome::Answered => read(&self.objects, done),
+            Outcome::Failed | Outcome::Unanswered => {
+                self.state().last_failed_read = Some(Instant::now());
+                self.count("failed reads of the bucket");
+                done(Err(unavailable()));
+            }
+        }
+
+        // If the process ends meanwhile, its next write fails.
+        let _ = blocking::sleep(duration);
+    }
+}
+
+fn unavailable() -> ObjectError {
+    ObjectError::Unavailable("simulated fault".to_owned())
+}
+
+#[derive(Debug)]
+struct Store(Weak<Bucket>);
+
+impl Store {
+    fn bucket(&self) -> Arc<Bucket> {
+        self.0.upgrade().expect("the bucket exists during the whole run")
+    }
+}
+
+impl ObjectStore for Store {
+    fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        done(self.bucket().write(name, Some(content)));
+    }
+
+    fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
+        // Only the fetch of a client collects its downloads.
+        if Downloads::current().is_some() {
+            self.bucket().count("downloads for fetches");
+        }
+        self.bucket().read(done, |objects, done| objects.get(object, range, done));
+    }
+
+    fn delete(&self, name: &str, done: ObjectCallback<()>) {
+        done(self.bucket().write(name, None));
+    }
+
+    fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
+        self.bucket().read(done, |objects, done| objects.list(directory, done));
+    }
+}

@@ -1,0 +1,121 @@
+//! Runs the journal's object tier on the bucket of the cluster, and checks its objects (ADR 69).
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+
+use broker_api::ShardId;
+use consensus::simulation::{sleep, spawn};
+use storage::Engine;
+use storage::replica::Replica;
+use storage_journal::objects::ObjectInfo;
+use storage_journal::tier::{ObjectTier, TierOptions};
+use storage_journal::{JournalEngine, JournalReplica};
+
+use crate::blocking::{self, TurnTakingEngine};
+use crate::bucket::{Bucket, Condition};
+use crate::world::{Process, World};
+
+/// The time for which the cache of a tier keeps a failure.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+const FAULTS: [Condition; 4] =
+    [Condition::Slow, Condition::Unreliable, Condition::RefusesWrites, Condition::LosesAnswers];
+
+/// Creates the tier of a replica, if the cluster has a bucket. Records leave the disk as soon as they
+/// are uploaded, or a second later.
+pub(crate) fn open(world: &World) -> Option<&'static ObjectTier> {
+    let store = world.bucket.as_ref()?.store();
+    let options = TierOptions {
+        local_max_age_ms: Some(world.choose(&[0, 0, 1_000])),
+        object_bytes: world.choose(&[4, 64]) << 10,
+        cache_bytes: world.choose(&[16, 64]) << 10,
+        delete_delay: world.millis(200..2_000),
+        retry_interval: RETRY_INTERVAL,
+        new_namespace: u128::from(world.random()) << 64 | u128::from(world.random()),
+        ..TierOptions::default()
+    };
+    // The journal needs a static reference, because a server keeps its tiers until it ends.
+    Some(Box::leak(Box::new(ObjectTier::new(store, options))))
+}
+
+/// Returns the engine of a leader as the journal that it is.
+pub(crate) fn as_journal(engine: &Arc<dyn Engine>) -> &JournalEngine {
+    let engine: &dyn Any = &**engine;
+    engine.downcast_ref().expect("every replica is a journal")
+}
+
+/// Runs the uploader of a shard until its current kernel is closed, if the cluster has a bucket.
+pub(crate) fn start_uploader(process: &Process, shard: ShardId, engine: Arc<dyn Engine>) {
+    if process.world.bucket.is_none() {
+        return;
+    }
+    process.enter();
+    let turn_taking = Arc::new(TurnTakingEngine::start(process, shard, engine.clone()));
+    let mut uploader = as_journal(&engine).uploader(turn_taking).expect("the replica has a tier");
+
+    let own = process.clone();
+    let epoch = process.replica(shard, |replica| replica.epoch);
+    process.spawn(async move {
+        while own.replica(shard, |replica| replica.epoch == epoch) {
+            own.wait_while_paused().await;
+            let step = move || (uploader.step(), uploader);
+            let result;
+            (result, uploader) = blocking::run(&own, &*engine, step).await;
+
+            let has_worked = result == Ok(true);
+            sleep(own.world.millis(if has_worked { 0..10 } else { 100..500 })).await;
+        }
+    });
+}
+
+/// Changes the condition of the store until the last fault has ended, if the cluster has a bucket.
+pub(crate) fn start_faults(world: &World) {
+    let Some(bucket) = world.bucket.clone() else { return };
+    let world = world.clone();
+    spawn(async move {
+        loop {
+            sleep(world.millis(0..3_000)).await;
+            if world.state().is_healed {
+                return;
+            }
+
+            let condition = world.choose(&FAULTS);
+            let length = world.millis(200..2_000);
+            world.note(format!("the store is {condition:?} for {length:.2?}"));
+            bucket.set_condition(condition);
+            sleep(length).await;
+            bucket.set_condition(Condition::Healthy);
+        }
+    });
+}
+
+fn find_missing(bucket: &Bucket, replica: &JournalReplica) -> Option<ObjectInfo> {
+    bucket.find_missing(replica.reader().referenced_objects().expect("the rows are valid"))
+}
+
+/// Checks that the bucket has every object to which a replica refers. A replica that is behind is
+/// exempt, because the entries that it lacks can have released objects.
+pub(crate) fn check_objects(replica: &JournalReplica, process: &Process, shard: ShardId) {
+    let world = &process.world;
+    let Some(bucket) = &world.bucket else { return };
+    let committed = world.state().shards[shard].committed.keys().next_back().copied();
+    let is_behind = replica.state().applied.map(|applied| applied.index) < committed;
+    if is_behind || process.machine(|machine| machine.is_disk_faulty) {
+        return;
+    }
+
+    let Some(ObjectInfo { name, .. }) = find_missing(bucket, replica) else { return };
+    let text = format!("{shard:?} refers to object {name}, which the bucket lacks");
+    let is_new = !world.state().failures.contains(&text);
+    if is_new {
+        world.fail(text);
+    }
+}
+
+/// Returns `true` if the bucket explains that a replica cannot read its records: the store has just
+/// failed, or an object is missing. [`check_objects`] decides whether the latter is a violation.
+pub(crate) fn explains_read_error(world: &World, replica: &JournalReplica) -> bool {
+    world.bucket.as_ref().is_some_and(|bucket| {
+        bucket.has_failed_read(RETRY_INTERVAL) || find_missing(bucket, replica).is_some()
+    })
+}
