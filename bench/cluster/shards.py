@@ -9,7 +9,7 @@ CPU time per message, per connect and per failover, and the memory per device an
 times exclude the load of an idle node, which has its own row.
 
 `direct` runs three storage nodes, one broker for publishers and one for subscribers, without and with direct routes. It reports the
-CPU time per live message of the home's leader and of both brokers together.
+CPU time per live message of the home's leader, of both brokers together and of all five servers.
 """
 
 import argparse
@@ -277,9 +277,10 @@ def direct(options):
     for setting in ("false", "true"):
         with running(layout, 1, options, [f"direct_routes = {setting}"]) as cluster:
             for load in (load for load in MESSAGE_LOADS if load[1] != "kafka" and "--qos" not in load[2]):
-                title, (home, *_, broker) = message_cost(cluster, load, options)
-                rows.append(f"| {title} | {setting} | {home:.2f} | {broker:.2f} |")
-    return ["| Cost | Direct routes | Leader of the home | Both brokers |", "|---" * 4 + "|", *sorted(rows)]
+                title, (home, _, storage, brokers) = message_cost(cluster, load, options)
+                rows.append(f"| {title} | {setting} | {home:.2f} | {brokers:.2f} | {storage + brokers:.2f} |")
+    header = "| Cost | Direct routes | Leader of the home | Both brokers | All servers |"
+    return [header, "|---" * 5 + "|", *sorted(rows)]
 
 
 def main():
