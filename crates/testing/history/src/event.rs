@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MessageId(pub String, pub u64);
 
+impl MessageId {
+    /// The number of a connection's will, which follows all its other messages.
+    pub const WILL: u64 = u64::MAX;
+}
+
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.0, self.1)
@@ -97,6 +102,53 @@ pub enum Event {
         id: MessageId,
         /// The offset, if the reader sees one. It can read an offset any number of times.
         offset: Option<u64>,
+    },
+    /// Names the server of a connection that publishes or receives live messages.
+    Connected {
+        /// The producer or reader, whose name no other connection has.
+        client: String,
+        /// The name in [`Event::Interrupted`].
+        server: String,
+    },
+    /// A reader of live messages is about to subscribe. It has one subscription at a time.
+    Subscribe {
+        /// The name of the reader.
+        reader: String,
+        /// The subjects that its filter matches.
+        subjects: Vec<String>,
+        /// The queue group, if it joins one.
+        group: Option<String>,
+    },
+    /// The server has confirmed the reader's last [`Event::Subscribe`].
+    Subscribed {
+        /// The name of the reader.
+        reader: String,
+    },
+    /// A reader is about to end its subscription.
+    Unsubscribe {
+        /// The name of the reader.
+        reader: String,
+    },
+    /// The server has confirmed the reader's last [`Event::Unsubscribe`].
+    Unsubscribed {
+        /// The name of the reader.
+        reader: String,
+    },
+    /// A reader of live messages has lost its connection.
+    Disconnected {
+        /// The name of the reader.
+        reader: String,
+    },
+    /// A server has lost a connection to another one, so it can lose the live messages that are in
+    /// flight before its next [`Event::Resumed`].
+    Interrupted {
+        /// The server.
+        server: String,
+    },
+    /// A server has restored all its clients after an [`Event::Interrupted`].
+    Resumed {
+        /// The server.
+        server: String,
     },
     /// A client is about to ask for the end of a log.
     QueryEnd {

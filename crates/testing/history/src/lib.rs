@@ -6,6 +6,7 @@
 //! `check-history`. No product crate depends on this crate.
 
 mod event;
+mod live;
 mod logs;
 mod messages;
 mod progress;
@@ -26,6 +27,7 @@ pub fn check(events: &[Event]) -> Vec<Violation> {
     let mut messages = messages::Messages::collect(events, &mut found);
     transactions::check(events, &mut messages, &mut found);
     readers::check(events, &messages, &mut found);
+    live::check(events, &messages, &mut found);
     logs::check(events, &messages, &mut found);
     registers::check(events, &mut found);
     sessions::check(events, &messages, &mut found);

@@ -75,6 +75,38 @@ receive6   {"event":"receive","reader":"m","subject":"b","id":["p",6]}
 late       {"event":"note","text":"x"}
 finished   {"event":"finished"}"#;
 
+/// A valid history with live messages, a plain subscriber and a queue group of two.
+const LIVE: &str = r#"
+producer    {"event":"producer","producer":"p","exactly_once":false}
+server_p    {"event":"connected","client":"p","server":"of p"}
+server_s    {"event":"connected","client":"s","server":"of s"}
+server_a    {"event":"connected","client":"a","server":"of a"}
+server_b    {"event":"connected","client":"b","server":"of b"}
+early       {"event":"interrupted","server":"of s"}
+resumed     {"event":"resumed","server":"of s"}
+subscribe   {"event":"subscribe","reader":"s","subjects":["t"]}
+send1       {"event":"send","id":["p",1],"subject":"t"}
+subscribed  {"event":"subscribed","reader":"s"}
+join_a      {"event":"subscribe","reader":"a","subjects":["t"],"group":"g"}
+joined_a    {"event":"subscribed","reader":"a"}
+join_b      {"event":"subscribe","reader":"b","subjects":["t"],"group":"g"}
+joined_b    {"event":"subscribed","reader":"b"}
+send2       {"event":"send","id":["p",2],"subject":"t"}
+send3       {"event":"send","id":["p",3],"subject":"t"}
+in_flight   {"event":"interrupted","server":"unused"}
+s2          {"event":"receive","reader":"s","subject":"t","id":["p",2]}
+s3          {"event":"receive","reader":"s","subject":"t","id":["p",3]}
+a3          {"event":"receive","reader":"a","subject":"t","id":["p",3]}
+late        {"event":"interrupted","server":"unused"}
+b2          {"event":"receive","reader":"b","subject":"t","id":["p",2]}
+leave       {"event":"unsubscribe","reader":"b"}
+left        {"event":"unsubscribed","reader":"b"}
+send4       {"event":"send","id":["p",4],"subject":"t"}
+sent4       {"event":"sent","id":["p",4],"outcome":"ok"}
+s4          {"event":"receive","reader":"s","subject":"t","id":["p",4]}
+a4          {"event":"receive","reader":"a","subject":"t","id":["p",4]}
+finished    {"event":"finished"}"#;
+
 fn violations(edits: &[(&str, &str, &str)]) -> Vec<Guarantee> {
     violations_in(VALID, edits)
 }
@@ -245,4 +277,55 @@ fn producer_without_commit_is_reported() {
 #[test]
 fn result_without_commit_is_invalid() {
     assert_eq!(violations_in(TRANSACTIONS, &[("commit3", "", "")]), [ValidHistory]);
+}
+
+#[test]
+fn valid_live_messages_pass() {
+    assert_eq!(violations_in(LIVE, &[]), []);
+}
+
+#[test]
+fn overtaken_live_message_is_reported() {
+    assert_eq!(violations_in(LIVE, &[("s2", "2]", "3]"), ("s3", "3]", "2]")]), [Order]);
+}
+
+#[test]
+fn live_message_for_two_members_is_duplicate() {
+    assert_eq!(violations_in(LIVE, &[("s2", r#""s""#, r#""a""#)]), [NoLoss, NoDuplicate]);
+}
+
+#[test]
+fn missing_live_message_is_loss() {
+    for delivery in ["s2", "s4", "b2", "a4"] {
+        assert_eq!(violations_in(LIVE, &[(delivery, "", "")]), [NoLoss], "{delivery}");
+    }
+}
+
+#[test]
+fn interruption_explains_only_the_loss_of_messages_in_flight() {
+    let without_s2 = |edit| violations_in(LIVE, &[("s2", "", ""), edit]);
+    assert_eq!(without_s2(("in_flight", "unused", "of s")), []);
+    assert_eq!(without_s2(("in_flight", "unused", "of p")), []);
+    assert_eq!(without_s2(("resumed", "", "")), []);
+    assert_eq!(without_s2(("in_flight", "unused", "of a")), [NoLoss]);
+    assert_eq!(without_s2(("late", "unused", "of s")), [NoLoss]);
+    assert_eq!(without_s2(("late", "unused", "of p")), [NoLoss]);
+}
+
+#[test]
+fn group_can_lose_the_messages_of_a_failed_member() {
+    let without_b2 = |edit| violations_in(LIVE, &[("b2", "", ""), edit]);
+    assert_eq!(without_b2(("late", "unused", "of b")), []);
+    assert_eq!(without_b2(("left", "unsubscribed", "disconnected")), []);
+}
+
+#[test]
+fn live_message_after_the_end_of_a_subscription_is_phantom() {
+    assert_eq!(violations_in(LIVE, &[("a4", r#""a""#, r#""b""#)]), [NoLoss, NoPhantom]);
+}
+
+#[test]
+fn unanswered_change_of_a_subscription_is_reported() {
+    assert_eq!(violations_in(LIVE, &[("subscribed", "", "")]), [Progress]);
+    assert_eq!(violations_in(LIVE, &[("left", "", "")]), [Progress]);
 }

@@ -7,7 +7,8 @@ use std::fmt;
 pub enum Guarantee {
     /// The history is complete and well formed.
     ValidHistory,
-    /// An acknowledged message reaches every durable reader, and a durable session stays.
+    /// An acknowledged message reaches every durable reader, and a durable session stays. A live
+    /// message reaches every subscription, unless a server is interrupted.
     NoLoss,
     /// A message or a value that was refused or never sent does not appear.
     NoPhantom,
