@@ -6,6 +6,7 @@
 mod amqp;
 pub(crate) mod feed;
 mod kafka;
+pub(crate) mod live;
 mod mailboxes;
 mod mqtt;
 mod nats;

@@ -23,6 +23,8 @@
 //!            runs the crate `cluster` in a process
 //! observer   the members of the shards, and the checks of their changes
 //! worker     an I/O worker: sessions and shard connections
+//! direct_routes
+//!            the peer connections of a worker, and its interruptions
 //! sink       the output of a worker, for its sessions and for other workers
 //! kernel     opens and closes the kernel of each epoch
 //! services   the mailboxes and the edge sync of a kernel
@@ -48,6 +50,7 @@ mod clients;
 mod clock;
 mod cluster_node;
 mod damage;
+mod direct_routes;
 mod disk;
 mod disk_space;
 mod faults;

@@ -70,12 +70,22 @@ pub(crate) fn connect(
     port: Port,
     deliver: impl FnMut(Option<Bytes>) + Send + 'static,
 ) -> Option<Sender> {
+    connect_to_worker(world, from, (node, world.choose_worker()), port, deliver)
+}
+
+/// Like [`connect`], for a certain worker of the node.
+pub(crate) fn connect_to_worker(
+    world: &World,
+    from: Option<&Process>,
+    (node, worker): (usize, u16),
+    port: Port,
+    deliver: impl FnMut(Option<Bytes>) + Send + 'static,
+) -> Option<Sender> {
     let to = world.process(node)?;
     if !is_reachable(world, [from.map(|from| from.node), Some(node)]) {
         return None;
     }
     let workers = to.machine(|machine| Some(machine.running.as_ref()?.workers.clone()))?;
-    let worker = world.choose_worker();
     let stream = world.next_id();
     let back = pipe(world, [Some(&to), from], deliver);
     workers.send(worker, WorkerEvent::Accepted(stream, port, back));

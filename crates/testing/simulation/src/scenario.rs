@@ -26,6 +26,8 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 const FORGETTING_INTERVAL: u64 = 9;
 /// One of this many seeds has clients with clean sessions and exclusive queues.
 const FEED_INTERVAL: u64 = 3;
+/// One of this many seeds has publishers that get direct routes.
+const LIVE_INTERVAL: u64 = 3;
 
 /// The result of a run. Two runs with the same arguments have equal reports.
 #[derive(Debug, PartialEq, Eq)]
@@ -146,6 +148,9 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
 async fn random_faults(world: &World, seed: u64) {
     if seed % FEED_INTERVAL == 2 && world.planted.is_none() && !world.has_services {
         clients::start_feed(world);
+    }
+    if seed.is_multiple_of(LIVE_INTERVAL) && world.planted.is_none() && !world.has_services {
+        clients::live::start(world);
     }
 
     tier::start_faults(world);

@@ -21,6 +21,7 @@ use shard_client::{
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
 use crate::clock::timeout;
+use crate::direct_routes::DirectRoutes;
 use crate::sink::Sink;
 use crate::world::{
     PerShard, PlantedFault, Port, Process, SITE_PORT, Sender, WorkerEvent, WorkerSenders, node_name,
@@ -56,6 +57,7 @@ pub(crate) struct Worker {
     index: u16,
     workers: WorkerSenders,
     router: ShardRouter,
+    direct_routes: DirectRoutes,
     sink: Sink,
     protocols: Arc<[Box<dyn Protocol>]>,
     settings: Arc<Node>,
@@ -85,6 +87,7 @@ impl Worker {
             process: process.clone(),
             index,
             now: process.enter(),
+            direct_routes: DirectRoutes::enable(&mut router, process, index, workers.clone()),
             router,
             sink: Sink::new(index, workers.clone()),
             workers,
@@ -155,6 +158,10 @@ impl Worker {
             WorkerEvent::Accepted(stream, Port::ShardConnection(shard, node), socket) => {
                 self.shard_conns
                     .insert(stream, (self.router.accept(now, shard, &node_name(node)), socket));
+            }
+            WorkerEvent::Accepted(stream, Port::Peer(node), socket) => {
+                let shard_conn = self.router.accept_peer(now, &node_name(node));
+                self.shard_conns.insert(stream, (shard_conn, socket));
             }
             WorkerEvent::Accepted(stream, Port::Client(protocol, port), socket) => {
                 self.accept(stream, protocol, port, socket);
@@ -372,6 +379,7 @@ impl Worker {
             self.process.world.count("resumed connections");
         }
 
+        self.shard_conns.extend(self.direct_routes.dial(&mut self.router));
         for (shard_conn, socket) in self.shard_conns.values() {
             while let output @ [_, ..] = self.router.output(*shard_conn) {
                 let count = output.len();
@@ -381,7 +389,9 @@ impl Worker {
         }
         for closed in self.router.take_closed() {
             self.shard_conns.retain(|_, (shard_conn, _)| *shard_conn != closed.shard_conn);
+            self.direct_routes.on_closed(&closed);
         }
+        self.direct_routes.report(&self.router);
 
         while let Some((shard, round)) = self.router.take_confirm() {
             let workers = self.workers.clone();

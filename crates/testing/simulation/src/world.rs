@@ -88,13 +88,15 @@ pub(crate) enum EntryKind {
     Group { epoch: u64, sequence: u64 },
 }
 
-/// The two kinds of connections that a worker accepts.
+/// The kinds of connections that a worker accepts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Port {
     /// A client of the protocol with this name, on the port with this number.
     Client(&'static str, u16),
     /// A shard connection to a shard from the node with this number.
     ShardConnection(ShardId, usize),
+    /// A peer connection of direct routes from the node with this number.
+    Peer(usize),
 }
 
 /// Sends data on a connection, with the time of sending. Dropping it closes the connection.
@@ -436,6 +438,11 @@ impl World {
     /// Returns all shards, starting with shard 0.
     pub(crate) fn shards(&self) -> impl Iterator<Item = ShardId> + use<> {
         (0..=self.data_shards).map(ShardId)
+    }
+
+    /// Returns the home of the tenant behind [`CLIENT_PORT`].
+    pub(crate) fn clients_home(&self) -> ShardId {
+        self.tenant_home.unwrap_or(ShardId(1))
     }
 
     /// Returns the nodes that have the voters of a shard.

@@ -11,6 +11,8 @@ const COVERAGE: &[&str] = &[
     "telemetry messages",
     "failovers",
     "resumed connections",
+    "opened direct routes",
+    "peer connections lost with direct routes",
     "outputs between workers",
     "leaders whose downtime is overruled",
     "snapshots",

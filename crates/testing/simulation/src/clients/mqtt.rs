@@ -15,41 +15,45 @@ use crate::world::World;
 
 pub(super) const TELEMETRY: &str = "telemetry";
 
-const CONNECT: u8 = 0x10;
-const CONNACK: u8 = 0x20;
-const PUBLISH: u8 = 0x30;
+pub(super) const CONNECT: u8 = 0x10;
+pub(super) const CONNACK: u8 = 0x20;
+pub(super) const PUBLISH: u8 = 0x30;
 const PUBACK: u8 = 0x40;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
-const SUBSCRIBE: u8 = 0x82;
-const SUBACK: u8 = 0x90;
-const UNSUBSCRIBE: u8 = 0xA2;
+pub(super) const SUBSCRIBE: u8 = 0x82;
+pub(super) const SUBACK: u8 = 0x90;
+pub(super) const UNSUBSCRIBE: u8 = 0xA2;
 const UNSUBACK: u8 = 0xB0;
-const CLEAN: u8 = 2;
+pub(super) const CLEAN: u8 = 2;
 const WILL_QOS_1: u8 = 0x0C;
 const RETAIN: u8 = 1;
-const QOS_1: u8 = 2;
+pub(super) const QOS_1: u8 = 2;
 const QOS_2: u8 = 4;
 const DUP: u8 = 8;
 /// The packet identifier of requests that are not pipelined.
-const ID: [u8; 2] = [0xFF, 0xFF];
+pub(super) const ID: [u8; 2] = [0xFF, 0xFF];
 
-fn string(text: &str) -> Vec<u8> {
+pub(super) fn string(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
 }
 
-fn send(socket: &Socket, first: u8, parts: &[&[u8]]) {
+pub(super) fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
     let body = parts.concat();
     let length = match body.len() {
         length @ 0..128 => vec![length as u8],
         length => vec![length as u8 | 128, (length >> 7) as u8],
     };
-    socket.sender.send([&[first], &length[..], &body].concat());
+    [&[first], &length[..], &body].concat()
+}
+
+pub(super) fn send(socket: &Socket, first: u8, parts: &[&[u8]]) {
+    socket.sender.send(packet(first, parts));
 }
 
 /// Returns the first byte and the body of the next packet. It can be cancelled.
-async fn receive(socket: &mut Socket) -> Option<(u8, Bytes)> {
+pub(super) async fn receive(socket: &mut Socket) -> Option<(u8, Bytes)> {
     socket.fill(2).await?;
     let mut header = 2;
     let mut length = usize::from(socket.input[1]);

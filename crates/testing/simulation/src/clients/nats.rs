@@ -43,7 +43,7 @@ pub(super) async fn exchange(
     read_line(socket).await
 }
 
-async fn read_line(socket: &mut Socket) -> Option<String> {
+pub(super) async fn read_line(socket: &mut Socket) -> Option<String> {
     loop {
         if let Some(end) = socket.input.iter().position(|byte| *byte == b'\n') {
             return Some(String::from_utf8_lossy(&socket.input.split_to(end + 1)).into_owned());
