@@ -13,8 +13,8 @@ use crate::world::{NODES, Port, Process, Sender, WorkerEvent, WorkerSenders, nod
 /// Until the last fault, one of this many writes to a receiver's worker is delayed, as after the loss
 /// of a packet. The messages that pass the home then overtake those of the route.
 const STALL_INTERVAL: usize = 12;
-/// The limits for that delay in milliseconds.
-const STALLS_MS: [u64; 4] = [5, 5, 30, 200];
+/// The limits for that delay in milliseconds. The longest outlasts a failover.
+const STALLS_MS: [u64; 6] = [5, 5, 30, 30, 200, 2_000];
 /// One of this many delays lasts until the peer connection has ended.
 const PARTITION_INTERVAL: usize = 60;
 

@@ -31,6 +31,8 @@ const WILDCARD: &str = "live.*";
 const RUN_MESSAGES: usize = 64;
 /// The number of rounds on one connection. The pause between its routes doubles with each of them.
 const ROUNDS: u32 = 4;
+/// In one of this many rounds, the route is kept for seconds.
+const LONG_ROUND_INTERVAL: usize = 4;
 /// The time after which new members join a new group. A group can lose messages for as long as the
 /// home still has a member whose connection is lost.
 const GROUP_PERIOD: Duration = Duration::from_secs(3);
@@ -287,6 +289,9 @@ async fn publish_rounds(mut connection: Connection, changes: &Notify) -> Option<
             connection.client.think(500).await;
         }
         connection.publish_burst(RUN_MESSAGES + world.below(8));
+        if world.below(LONG_ROUND_INTERVAL) == 0 {
+            publish_slowly(&connection).await;
+        }
 
         let bursts = 6 + world.below(6);
         let closing_burst = 2 + world.below(bursts - 3);
@@ -302,6 +307,16 @@ async fn publish_rounds(mut connection: Connection, changes: &Notify) -> Option<
         }
     }
     Some(())
+}
+
+/// Keeps a route in use for long enough that faults hit it.
+async fn publish_slowly(connection: &Connection) {
+    let world = &connection.client.world;
+    let end = elapsed() + world.millis(500..3_000);
+    while elapsed() < end && !world.state().is_healed {
+        world.idle(world.millis(0..200)).await;
+        connection.publish_burst(2);
+    }
 }
 
 async fn subscribe(client: Client, protocol: Protocol, role: Role, changes: Arc<Notify>) {
