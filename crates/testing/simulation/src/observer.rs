@@ -8,9 +8,11 @@ use cluster::{ClusterView, Node};
 use consensus::simulation::{elapsed, sleep};
 use consensus::{NodeId, Shard, ShardStatus};
 
-use crate::world::{NODES, Process, REPLICAS, World, node_at, node_name};
+use crate::world::{NODES, Process, REPLICAS, SyncReports, World, node_at, node_name};
 
 const INTERVAL: Duration = Duration::from_millis(100);
+/// The longest time from a leader's decision about the voters to the start of the change.
+const DECISION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Publishes the leaders and the replicas of the data shards to the kernels and the sessions.
 pub(crate) fn publish_topology(world: &World) {
@@ -142,7 +144,11 @@ pub(crate) async fn check_losses(process: Process, node: Node) {
 fn observe(world: &World, shard: ShardId) -> Option<ShardStatus> {
     let status = leading_replica(world, shard)?.status();
     let is_deposed = status.term < world.state().shards[shard].term;
-    if is_deposed || status.is_changing_voters {
+    if is_deposed {
+        return None;
+    }
+    record_sync_reports(world, shard, &status);
+    if status.is_changing_voters {
         return None;
     }
 
@@ -152,8 +158,53 @@ fn observe(world: &World, shard: ShardId) -> Option<ShardStatus> {
     let before = std::mem::replace(&mut world.state().shards[shard].voters, voters.clone());
     if voters != before {
         on_new_voters(world, shard, &before, &voters);
+        check_copies(world, shard, &before, &voters);
     }
+    world.state().shards[shard].voters_seen_at = elapsed();
     Some(status)
+}
+
+fn record_sync_reports(world: &World, shard: ShardId, status: &ShardStatus) {
+    let all = &mut world.state().shards[shard].sync_reports;
+    for member in &status.members {
+        let reports = all.entry(member.id).or_default();
+        match member.is_in_sync {
+            true => reports.in_sync_at = Some(elapsed()),
+            false => reports.behind_at = Some(elapsed()),
+        }
+    }
+}
+
+/// Checks that a change of the voters does not rely on a replica that is behind.
+fn check_copies(
+    world: &World,
+    shard: ShardId,
+    before: &BTreeMap<NodeId, usize>,
+    voters: &BTreeMap<NodeId, usize>,
+) {
+    let decided_after = world.state().shards[shard].voters_seen_at.checked_sub(DECISION_AGE_MAX);
+    let all = world.state().shards[shard].sync_reports.clone();
+    let reports = |id: &NodeId| -> SyncReports { all.get(id).copied().unwrap_or_default() };
+    let was_behind = |id: &NodeId| reports(id).in_sync_at <= decided_after;
+    let was_in_sync = |id: &NodeId| reports(id).behind_at <= decided_after;
+    let running = |id: &NodeId, node: usize| world.raft(shard, node).filter(|it| it.id() == *id);
+
+    for (id, node) in voters.iter().filter(|(id, _)| !before.contains_key(id)) {
+        let is_empty = running(id, *node).is_some_and(|raft| raft.status().last.is_none());
+        if was_behind(id) || is_empty {
+            world.fail(format!("node {node} has got a vote in {shard:?} before it was in sync"));
+        }
+    }
+
+    // Shard 0 does not wait, because a former voter keeps its copy as a learner.
+    if shard == ShardId::META || !voters.keys().any(was_behind) {
+        return;
+    }
+    for (id, node) in before.iter().filter(|(id, _)| !voters.contains_key(id)) {
+        if was_in_sync(id) && running(id, *node).is_some() {
+            world.fail(format!("{shard:?} has given up node {node} while a voter was behind"));
+        }
+    }
 }
 
 /// Counts and checks a change of the voters. Both maps have the node of each replica.

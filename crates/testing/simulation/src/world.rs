@@ -287,6 +287,13 @@ impl Machine {
     }
 }
 
+/// The last times at which a leader has reported a replica as in sync and as behind.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SyncReports {
+    pub(crate) in_sync_at: Option<Duration>,
+    pub(crate) behind_at: Option<Duration>,
+}
+
 /// What the simulation knows about a shard as a whole.
 #[derive(Default)]
 pub(crate) struct ShardState {
@@ -294,6 +301,10 @@ pub(crate) struct ShardState {
     pub(crate) voters: BTreeMap<NodeId, usize>,
     /// The term of the leader that has reported them.
     pub(crate) term: u64,
+    /// The last time at which a leader has reported these voters without a change in progress.
+    pub(crate) voters_seen_at: Duration,
+    /// What the leaders have reported about each replica.
+    pub(crate) sync_reports: BTreeMap<NodeId, SyncReports>,
     /// The first digest that a replica has had at an index.
     pub(crate) digests: BTreeMap<u64, u64>,
     pub(crate) committed: BTreeMap<u64, EntryKind>,
