@@ -3,11 +3,13 @@
 //! Only a second thread (see [`blocking`]) can wait for the store. The checks and the maintenance run
 //! on the thread of the simulation, so their requests can fail but take no time.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
+use broker_api::ShardId;
 use bytes::Bytes;
 use storage::Downloads;
 use storage_journal::objects::{ObjectCallback, ObjectError, ObjectInfo, ObjectStore, SimStore};
@@ -17,6 +19,20 @@ use crate::blocking;
 
 /// The ending of the objects with records. The others are claims and markers.
 const PACK_SUFFIX: &str = ".pack";
+/// The directory of the markers with which shards hold a shared object (ADR 148).
+const HOLDERS: &str = "holders/";
+
+/// The uploader of one epoch of a shard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct UploaderId {
+    pub(crate) shard: ShardId,
+    pub(crate) epoch: u64,
+}
+
+thread_local! {
+    /// The uploader that runs on this thread.
+    static UPLOADER: Cell<Option<UploaderId>> = const { Cell::new(None) };
+}
 
 /// How the store treats requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +66,10 @@ struct State {
     condition: Condition,
     random: Random,
     last_failed_read: Option<Instant>,
+    /// The latest epoch of each shard in which an uploader has run.
+    epochs: BTreeMap<ShardId, u64>,
+    /// The objects that a former leader has stored after the start of a later uploader.
+    late_uploads: BTreeSet<String>,
     counts: BTreeMap<&'static str, u64>,
 }
 
@@ -65,6 +85,8 @@ impl Bucket {
             condition: Condition::Healthy,
             random: Random::new(seed.into()),
             last_failed_read: None,
+            epochs: BTreeMap::new(),
+            late_uploads: BTreeSet::new(),
             counts: BTreeMap::new(),
         };
         Self { objects: SimStore::default(), state: Mutex::new(state) }
@@ -84,6 +106,32 @@ impl Bucket {
         let stored = self.objects.objects();
         let length = |name: &str| stored.get(name).map(|content| content.len() as u64);
         objects.into_iter().find(|object| length(&object.name) != Some(object.length))
+    }
+
+    /// Attributes the requests of the calling thread to an uploader.
+    pub(crate) fn enter(&self, uploader: UploaderId) {
+        UPLOADER.set(Some(uploader));
+        let mut state = self.state();
+        let latest = state.epochs.entry(uploader.shard).or_default();
+        *latest = uploader.epoch.max(*latest);
+    }
+
+    /// Returns an object with records that is not among `referenced`. Two kinds are exempt, which
+    /// the product removes only long after a run has ended: a late upload, and an object that a
+    /// shard holds for a move.
+    pub(crate) fn find_unused(&self, referenced: &[ObjectInfo]) -> Option<String> {
+        let stored = self.objects.objects();
+        let is_held = |name: &str| {
+            let directory = format!("{HOLDERS}{name}/");
+            stored.keys().any(|marker| marker.starts_with(&directory))
+        };
+        let is_unused = |name: &&String| {
+            name.ends_with(PACK_SUFFIX)
+                && referenced.iter().all(|object| object.name != **name)
+                && !self.state().late_uploads.contains(*name)
+                && !is_held(name)
+        };
+        stored.keys().find(is_unused).cloned()
     }
 
     /// Returns `true` if a read has failed because of the [`Condition`] within a span of time.
@@ -141,6 +189,12 @@ impl Bucket {
         }
         if outcome != Outcome::Failed {
             self.objects.set(name, content);
+        }
+        if let Some(UploaderId { shard, epoch }) = UPLOADER.get() {
+            let mut state = self.state();
+            if epoch < state.epochs[&shard] {
+                state.late_uploads.insert(name.to_owned());
+            }
         }
 
         let has_answer = blocking::sleep(duration / 2).is_ok() && outcome == Outcome::Answered;

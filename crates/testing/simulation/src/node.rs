@@ -118,13 +118,17 @@ pub(crate) fn open_replica(
     process.replica(shard, |replica| replica.refusals_before_open = disk.counts().full);
     disk_space::assign(process, shard);
 
-    let options = Options { tier: tier::open(&process.world), ..journal_options(&process.world) };
+    let tier = tier::open(&process.world);
+    let options = Options { tier, ..journal_options(&process.world) };
     let opened = JournalReplica::open_inline(Arc::new(disk), options);
     let journal = Arc::new(opened.map_err(|error| match error {
         OpenError::DamagedReplica(_) => io::Error::new(io::ErrorKind::InvalidData, error),
         _ => io::Error::other(error),
     })?);
-    process.replica(shard, |replica| replica.journal = Some(journal.clone()));
+    process.replica(shard, |replica| {
+        replica.journal = Some(journal.clone());
+        replica.tier = tier;
+    });
     Ok(Arc::new(SimulatedReplica::start(journal, process, shard)))
 }
 

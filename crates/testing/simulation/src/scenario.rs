@@ -211,6 +211,7 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
         compare_digests(world, shard);
     }
     await_guarantees(world, &[Guarantee::NoLoss, Guarantee::NoTornTransaction]).await;
+    tier::check_completion(world, RECOVERY_LIMIT).await;
     world.record(Event::Finished);
 }
 

@@ -13,7 +13,8 @@ use storage_journal::tier::{ObjectTier, TierOptions};
 use storage_journal::{JournalEngine, JournalReplica};
 
 use crate::blocking::{self, TurnTakingEngine};
-use crate::bucket::{Bucket, Condition};
+use crate::bucket::{Bucket, Condition, UploaderId};
+use crate::clock::wait_until;
 use crate::world::{Process, World};
 
 /// The time for which the cache of a tier keeps a failure.
@@ -46,23 +47,26 @@ pub(crate) fn as_journal(engine: &Arc<dyn Engine>) -> &JournalEngine {
 
 /// Runs the uploader of a shard until its current kernel is closed, if the cluster has a bucket.
 pub(crate) fn start_uploader(process: &Process, shard: ShardId, engine: Arc<dyn Engine>) {
-    if process.world.bucket.is_none() {
-        return;
-    }
+    let Some(bucket) = process.world.bucket.clone() else { return };
     process.enter();
     let turn_taking = Arc::new(TurnTakingEngine::start(process, shard, engine.clone()));
     let mut uploader = as_journal(&engine).uploader(turn_taking).expect("the replica has a tier");
 
     let own = process.clone();
-    let epoch = process.replica(shard, |replica| replica.epoch);
+    let epoch = process.replica(shard, |replica| replica.epoch).expect("the kernel is open");
     process.spawn(async move {
-        while own.replica(shard, |replica| replica.epoch == epoch) {
+        while own.replica(shard, |replica| replica.epoch == Some(epoch)) {
             own.wait_while_paused().await;
-            let step = move || (uploader.step(), uploader);
+            let bucket = bucket.clone();
+            let step = move || {
+                bucket.enter(UploaderId { shard, epoch });
+                (uploader.step(), uploader)
+            };
             let result;
             (result, uploader) = blocking::run(&own, &*engine, step).await;
 
             let has_worked = result == Ok(true);
+            own.replica(shard, |replica| replica.upload_error = result.err());
             sleep(own.world.millis(if has_worked { 0..10 } else { 100..500 })).await;
         }
     });
@@ -110,6 +114,41 @@ pub(crate) fn check_objects(replica: &JournalReplica, process: &Process, shard: 
     if is_new {
         world.fail(text);
     }
+}
+
+/// Checks that the uploaders complete their work after the writes have ended, if the cluster has a
+/// bucket.
+pub(crate) async fn check_completion(world: &World, limit: Duration) {
+    let Some(bucket) = &world.bucket else { return };
+    if !wait_until(limit, || remaining_work(world, bucket).is_none()).await
+        && let Some(work) = remaining_work(world, bucket)
+    {
+        world.fail(format!("the object tier has not completed its work: {work}"));
+    }
+}
+
+/// Describes one thing that the uploaders still have to do.
+fn remaining_work(world: &World, bucket: &Bucket) -> Option<String> {
+    let mut referenced = Vec::new();
+    for shard in world.shards() {
+        let Some(leader) = world.leader(shard).and_then(|node| world.process(node)) else {
+            return Some(format!("{shard:?} has no leader"));
+        };
+        let Some((journal, tier)) = leader.replica(shard, |it| it.journal.clone().zip(it.tier))
+        else {
+            return Some(format!("the leader of {shard:?} has no replica"));
+        };
+
+        if let Some(error) = leader.replica(shard, |replica| replica.upload_error.clone()) {
+            return Some(format!("the uploader of {shard:?} fails: {error}"));
+        }
+        if tier.backlog_bytes() > 0 {
+            return Some(format!("{shard:?} has {} bytes to upload", tier.backlog_bytes()));
+        }
+        leader.enter();
+        referenced.extend(journal.reader().referenced_objects().expect("the rows are valid"));
+    }
+    bucket.find_unused(&referenced).map(|name| format!("no shard refers to object {name}"))
 }
 
 /// Returns `true` if the bucket explains that a replica cannot read its records: the store has just

@@ -18,6 +18,7 @@ use shard_client::Output;
 use storage_journal::JournalReplica;
 use storage_journal::random::Random;
 use storage_journal::sim::SimFs;
+use storage_journal::tier::ObjectTier;
 use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -252,6 +253,9 @@ pub(crate) struct Replica {
     /// This and the following fields are set while the replica runs.
     pub(crate) raft: Option<Shard>,
     pub(crate) journal: Option<Arc<JournalReplica>>,
+    pub(crate) tier: Option<&'static ObjectTier>,
+    /// The reason why the last step of its uploader has failed.
+    pub(crate) upload_error: Option<String>,
     /// The epoch of its open kernel.
     pub(crate) epoch: Option<u64>,
 }
