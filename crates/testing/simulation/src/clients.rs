@@ -10,6 +10,7 @@ pub(crate) mod live;
 mod mailboxes;
 mod mqtt;
 mod nats;
+pub(crate) mod pipelines;
 mod transactions;
 
 use std::sync::Arc;

@@ -24,10 +24,10 @@ const FAULT_PHASE: Duration = Duration::from_secs(8);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// In one of this many seeds, the last fault is a follower that forgets entries.
 const FORGETTING_INTERVAL: u64 = 9;
-/// One of this many seeds has clients with clean sessions and exclusive queues.
-const FEED_INTERVAL: u64 = 3;
-/// One of this many seeds has publishers that get direct routes.
-const LIVE_INTERVAL: u64 = 3;
+/// The further clients of consecutive seeds: publishers that get direct routes, producers with
+/// several requests in flight, or clean sessions and exclusive queues.
+const FURTHER_CLIENTS: [fn(&World); 3] =
+    [clients::live::start, clients::pipelines::start, clients::start_feed];
 
 /// The result of a run. Two runs with the same arguments have equal reports.
 #[derive(Debug, PartialEq, Eq)]
@@ -146,11 +146,8 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
 }
 
 async fn random_faults(world: &World, seed: u64) {
-    if seed % FEED_INTERVAL == 2 && world.planted.is_none() && !world.has_services {
-        clients::start_feed(world);
-    }
-    if seed.is_multiple_of(LIVE_INTERVAL) && world.planted.is_none() && !world.has_services {
-        clients::live::start(world);
+    if world.planted.is_none() && !world.has_services {
+        FURTHER_CLIENTS[(seed % FURTHER_CLIENTS.len() as u64) as usize](world);
     }
 
     tier::start_faults(world);

@@ -32,6 +32,9 @@ use crate::{kernel, network};
 const LEADER_POLL: Duration = Duration::from_millis(250);
 /// The shortest time between two attempts to reach the leader of a shard.
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
+/// A router gives up the requests for a shard after five seconds. The margin covers the time
+/// between two iterations.
+const LONG_OUTAGE: Duration = Duration::from_secs(4);
 /// The number of iterations in a row that a deadline in the past can cause.
 const OVERDUE_MAX: u32 = 100;
 /// A worker is preempted at one of this many opportunities, if its node has other workers.
@@ -67,6 +70,8 @@ pub(crate) struct Worker {
     /// The step of a handover that is in progress, and the sender whose drop reports its end.
     handovers: PerShard<Option<(HandoverStep, UnboundedSender<()>)>>,
     next_dial: PerShard<Duration>,
+    /// The last time at which each shard was available.
+    available_at: PerShard<Duration>,
     /// The number of resumed connections that the report has.
     resumed: u64,
     now: Now,
@@ -98,6 +103,7 @@ impl Worker {
             leaderships: PerShard::default(),
             handovers: PerShard::default(),
             next_dial: PerShard::default(),
+            available_at: PerShard::default(),
             resumed: 0,
         }
     }
@@ -126,6 +132,7 @@ impl Worker {
             self.expire_sessions();
             self.process.world.shards().for_each(|shard| self.find_leader(shard));
             self.finish_iteration();
+            self.record_outages();
             // The driver writes to its sockets before it passes output to the other workers.
             self.allow_preemption().await;
             self.sink.flush();
@@ -136,6 +143,17 @@ impl Worker {
         for shard in self.process.world.shards() {
             if let Some(leadership) = &self.leaderships[shard] {
                 self.router.set_stalled(shard, !leadership.has_quorum());
+            }
+        }
+    }
+
+    fn record_outages(&mut self) {
+        for shard in self.process.world.shards().skip(1) {
+            if elapsed() >= self.available_at[shard] + LONG_OUTAGE {
+                self.process.machine(|machine| machine.long_outage_at = Some(elapsed()));
+            }
+            if self.router.is_shard_available(shard) {
+                self.available_at[shard] = elapsed();
             }
         }
     }

@@ -273,6 +273,8 @@ pub(crate) struct Machine {
     pub(crate) is_disk_faulty: bool,
     /// `true` while the server starts without the `meta` role.
     pub(crate) is_demoted: bool,
+    /// The last time at which a worker had lacked a shard for so long that it can give up requests.
+    pub(crate) long_outage_at: Option<Duration>,
     pub(crate) skew_ms: i64,
     pub(crate) sync_delay: Duration,
     pub(crate) network_delay: Duration,

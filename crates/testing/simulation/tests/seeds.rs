@@ -11,6 +11,7 @@ const COVERAGE: &[&str] = &[
     "telemetry messages",
     "failovers",
     "resumed connections",
+    "bursts answered across a failover",
     "opened direct routes",
     "peer connections lost with direct routes",
     "outputs between workers",

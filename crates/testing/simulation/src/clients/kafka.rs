@@ -10,7 +10,7 @@ use history::{Event, Outcome};
 use storage::batch::{self, BatchHeader};
 use tokio::sync::Notify;
 
-use super::{Client, Socket, mqtt, nats, transactions};
+use super::{Client, Socket, mqtt, nats, pipelines, transactions};
 
 pub(super) const TOPIC: &str = "log";
 pub(super) const LOG: Partition = Partition(TOPIC, 0);
@@ -70,13 +70,21 @@ pub(super) struct Producer {
 }
 
 impl Producer {
-    const NONE: Self = Self { id: -1, epoch: -1, sequence: -1, is_transactional: false };
+    pub(super) const NONE: Self = Self { id: -1, epoch: -1, sequence: -1, is_transactional: false };
 }
 
 pub(super) async fn call(socket: &mut Socket, api: [i16; 2], parts: &[&[u8]]) -> Option<Bytes> {
+    send(socket, api, parts);
+    receive(socket).await
+}
+
+fn send(socket: &Socket, api: [i16; 2], parts: &[&[u8]]) {
     let [key, version] = api.map(i16::to_be_bytes);
     let request = [&key[..], &version, &ONE, &NULL_STRING, &parts.concat()].concat();
     socket.sender.send([&(request.len() as u32).to_be_bytes()[..], &request].concat());
+}
+
+async fn receive(socket: &mut Socket) -> Option<Bytes> {
     let length = socket.take(4).await?.get_u32();
     Some(socket.take(length as usize).await?.slice(4..))
 }
@@ -108,11 +116,12 @@ pub(super) async fn create_topic(client: &Client, topic: &str, partitions: u32) 
 }
 
 /// The partitions of the clients of the protocols. The busiest one is listed twice.
-pub(super) const MOVABLE: [Partition; 7] = [
+pub(super) const MOVABLE: [Partition; 8] = [
     LOG,
     LOG,
     Partition(nats::STREAM, 0),
     Partition(mqtt::TELEMETRY, 0),
+    pipelines::PARTITION,
     Partition(transactions::TOPIC, 0),
     Partition(transactions::TOPIC, 1),
     Partition(transactions::TOPIC, 2),
@@ -200,17 +209,49 @@ pub(super) async fn produce(
     partition: Partition,
     batch: &[u8],
 ) -> Option<Result<u64, i16>> {
+    send_produce(socket, transactional_id, partition, batch);
+    receive_produced(socket, partition).await
+}
+
+/// The first half of [`produce`].
+pub(super) fn send_produce(
+    socket: &Socket,
+    transactional_id: Option<&str>,
+    partition: Partition,
+    batch: &[u8],
+) {
     let id = transactional_id.map_or(NULL_STRING.to_vec(), string);
     let topic = partition.encode();
     let length = (batch.len() as u32).to_be_bytes();
     let all_replicas = (-1_i16).to_be_bytes();
     let timeout_ms = 30_000_i32.to_be_bytes();
     let parts: [&[u8]; 6] = [&id, &all_replicas, &timeout_ms, &topic, &length, batch];
-    let mut answer = call(socket, PRODUCE, &parts).await?.slice(topic.len()..);
+    send(socket, PRODUCE, &parts);
+}
+
+/// The second half of [`produce`].
+pub(super) async fn receive_produced(
+    socket: &mut Socket,
+    partition: Partition,
+) -> Option<Result<u64, i16>> {
+    let mut answer = receive(socket).await?.slice(partition.encode().len()..);
     Some(match answer.get_i16() {
         0 => Ok(answer.get_u64()),
         code => Err(code),
     })
+}
+
+/// Records the result of a message that its producer does not repeat.
+pub(super) fn record_result(client: &Client, number: u64, result: Result<u64, i16>) {
+    match result {
+        Ok(offset) => client.sent(number, Outcome::Ok, Some(offset)),
+        Err(REQUEST_TIMED_OUT) => client.sent(number, Outcome::Unknown, None),
+        Err(code) => {
+            client.world.note(format!("message {number} was refused with error {code}"));
+            client.world.count("refused messages");
+            client.sent(number, Outcome::Failed, None);
+        }
+    }
 }
 
 /// Repeats each batch, on any node, until it is acknowledged.
@@ -335,15 +376,7 @@ async fn observe_once(client: &Client, socket: &mut Socket) -> Option<()> {
         0 => {
             let number = client.send(TOPIC, None);
             let batch = encode_batch(&client.payload(number), Producer::NONE);
-            match produce(socket, None, LOG, &batch).await? {
-                Ok(offset) => client.sent(number, Outcome::Ok, Some(offset)),
-                Err(REQUEST_TIMED_OUT) => client.sent(number, Outcome::Unknown, None),
-                Err(code) => {
-                    world.note(format!("message {number} was refused with error {code}"));
-                    world.count("refused messages");
-                    client.sent(number, Outcome::Failed, None);
-                }
-            }
+            record_result(client, number, produce(socket, None, LOG, &batch).await?);
         }
         1 => {
             client.read(GROUP);

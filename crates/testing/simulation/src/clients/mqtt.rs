@@ -18,7 +18,7 @@ pub(super) const TELEMETRY: &str = "telemetry";
 pub(super) const CONNECT: u8 = 0x10;
 pub(super) const CONNACK: u8 = 0x20;
 pub(super) const PUBLISH: u8 = 0x30;
-const PUBACK: u8 = 0x40;
+pub(super) const PUBACK: u8 = 0x40;
 const PUBREC: u8 = 0x50;
 const PUBREL: u8 = 0x62;
 const PUBCOMP: u8 = 0x70;
@@ -65,7 +65,7 @@ pub(super) async fn receive(socket: &mut Socket) -> Option<(u8, Bytes)> {
     Some((packet[0], packet.slice(header..)))
 }
 
-async fn expect(socket: &mut Socket, kind: u8) -> Option<Bytes> {
+pub(super) async fn expect(socket: &mut Socket, kind: u8) -> Option<Bytes> {
     receive(socket).await.filter(|(first, _)| *first == kind).map(|(_, body)| body)
 }
 

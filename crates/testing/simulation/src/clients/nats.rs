@@ -17,8 +17,23 @@ const BURST_MESSAGES: usize = 24;
 /// Opens a connection for requests.
 pub(super) async fn connect(client: &Client) -> Socket {
     let socket = client.connect("nats", None).await;
-    socket.sender.send("CONNECT {\"headers\":true,\"verbose\":false}\r\nSUB _INBOX.> 1\r\n");
+    log_in(&socket, true);
     socket
+}
+
+/// Logs in with the option `echo`, and subscribes to the responses.
+pub(super) fn log_in(socket: &Socket, echo: bool) {
+    // With `no_responders`, a publish that a full disk rejects gets the status 503.
+    let options =
+        format!(r#"{{"headers":true,"no_responders":true,"verbose":false,"echo":{echo}}}"#);
+    socket.sender.send(format!("CONNECT {options}\r\nSUB _INBOX.> 1\r\n"));
+}
+
+/// Sends a request with a message id, which is also the end of its reply address.
+pub(super) fn send_request(socket: &Socket, subject: &str, id: u64, body: &str) {
+    let headers = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
+    let lengths = format!("{} {}", headers.len(), headers.len() + body.len());
+    socket.sender.send(format!("HPUB {subject} _INBOX.{id} {lengths}\r\n{headers}{body}\r\n"));
 }
 
 /// Sends a request with a message id, and succeeds if its response is no error.
@@ -34,9 +49,7 @@ pub(super) async fn exchange(
     id: u64,
     body: &str,
 ) -> Option<String> {
-    let headers = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
-    let lengths = format!("{} {}", headers.len(), headers.len() + body.len());
-    socket.sender.send(format!("HPUB {subject} _INBOX.{id} {lengths}\r\n{headers}{body}\r\n"));
+    send_request(socket, subject, id, body);
     // The other lines are the greeting and late responses.
     let expected = format!("MSG _INBOX.{id} ");
     while !read_line(socket).await?.starts_with(&expected) {}
@@ -84,14 +97,20 @@ async fn echo_once(socket: &mut Socket) -> Option<bool> {
 
 /// Creates a stream for the subjects below its name, and continues with [`publish`].
 pub(super) async fn create_and_publish(client: Client, stream: &str, destination: &str) {
-    let subject = format!("$JS.API.STREAM.CREATE.{stream}");
-    let config = format!(r#"{{"name":"{stream}","subjects":["{stream}.>"]}}"#);
     // A producer that never gets its stream must count as one without progress.
     client.declare_producer(true);
+    create(&client, stream, &format!("{stream}.>")).await;
+    publish(client, stream, destination).await;
+}
+
+/// Repeats the creation of a stream until it exists.
+pub(super) async fn create(client: &Client, stream: &str, filter: &str) {
+    let subject = format!("$JS.API.STREAM.CREATE.{stream}");
+    let config = format!(r#"{{"name":"{stream}","subjects":["{filter}"]}}"#);
     loop {
-        let mut socket = connect(&client).await;
+        let mut socket = connect(client).await;
         if request(&mut socket, &subject, client.world.next_id(), &config).await.is_some() {
-            return publish(client, stream, destination).await;
+            return;
         }
     }
 }
@@ -117,8 +136,7 @@ pub(super) async fn publish_during_moves(client: Client, moves: Arc<Notify>) {
     loop {
         let mut socket = client.connect("nats", None).await;
         let echo = client.world.below(4) == 0;
-        let options = format!(r#"{{"headers":true,"verbose":false,"echo":{echo}}}"#);
-        socket.sender.send(format!("CONNECT {options}\r\nSUB _INBOX.> 1\r\n"));
+        log_in(&socket, echo);
         let subject = format!("$JS.API.STREAM.CREATE.{BURSTS}");
         let mut result =
             request(&mut socket, &subject, 0, &format!(r#"{{"name":"{BURSTS}"}}"#)).await;
