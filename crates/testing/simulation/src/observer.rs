@@ -245,7 +245,9 @@ pub(crate) fn check_deletion(world: &World, shard: ShardId, id: NodeId) {
 }
 
 fn check_health(world: &World, shard: ShardId, node: usize) {
-    let Some(failure) = world.raft(shard, node).and_then(|it| it.status().failure) else { return };
+    // A replica that its node is deleting has stopped on purpose, and the node no longer lists it.
+    let replica = world.cluster_node(node).and_then(|node| node.shard(shard.0));
+    let Some(failure) = replica.and_then(|it| it.status().failure) else { return };
     let text = format!("the replica of {shard:?} on node {node} has stopped: {failure}");
     let state = world.state();
     let is_new = !state.machines[node].is_disk_faulty && !state.failures.contains(&text);
