@@ -174,8 +174,7 @@ impl Connection {
                     }
                 }
             }
-            // The connections of a machine without power stay open.
-            if self.socket.receiver.is_closed() || !self.server.is_alive() {
+            if self.is_lost() {
                 return None;
             }
         }
@@ -197,8 +196,18 @@ impl Connection {
         Some(())
     }
 
-    /// Publishes live messages in one write.
-    fn publish_burst(&self, count: usize) {
+    /// Returns `true` if the server has closed the connection or has ended. The connections of a
+    /// machine without power stay open.
+    fn is_lost(&self) -> bool {
+        self.socket.receiver.is_closed() || !self.server.is_alive()
+    }
+
+    /// Publishes live messages in one write, unless the connection is lost.
+    fn publish_burst(&self, count: usize) -> Option<()> {
+        if self.is_lost() {
+            return None;
+        }
+
         let mut burst = Vec::new();
         for _ in 0..count {
             let number = self.client.send_to_one_of(&SUBJECTS, None);
@@ -212,6 +221,7 @@ impl Connection {
             });
         }
         self.socket.sender.send(burst);
+        Some(())
     }
 
     /// Publishes a message that asks for a confirmation. QoS 1 and a reply address close a route, and a
@@ -282,22 +292,22 @@ async fn publish_rounds(mut connection: Connection, changes: &Notify) -> Option<
     }
     connection.log_in(&will).await?;
 
-    connection.publish_burst(RUN_MESSAGES);
+    connection.publish_burst(RUN_MESSAGES)?;
     for round in 0..ROUNDS {
         if round > 0 {
             sleep(Duration::from_millis(60 << round)).await;
             connection.client.think(500).await;
         }
-        connection.publish_burst(RUN_MESSAGES + world.below(8));
+        connection.publish_burst(RUN_MESSAGES + world.below(8))?;
         if world.below(LONG_ROUND_INTERVAL) == 0 {
-            publish_slowly(&connection).await;
+            publish_slowly(&connection).await?;
         }
 
         let bursts = 6 + world.below(6);
         let closing_burst = 2 + world.below(bursts - 3);
         for burst in 0..bursts {
             sleep(world.millis(0..4)).await;
-            connection.publish_burst(1 + world.below(3));
+            connection.publish_burst(1 + world.below(3))?;
             if burst == closing_burst && round + 1 < ROUNDS {
                 match world.below(2) {
                     0 => changes.notify_one(),
@@ -310,13 +320,14 @@ async fn publish_rounds(mut connection: Connection, changes: &Notify) -> Option<
 }
 
 /// Keeps a route in use for long enough that faults hit it.
-async fn publish_slowly(connection: &Connection) {
+async fn publish_slowly(connection: &Connection) -> Option<()> {
     let world = &connection.client.world;
     let end = elapsed() + world.millis(500..3_000);
     while elapsed() < end && !world.state().is_healed {
         world.idle(world.millis(0..200)).await;
-        connection.publish_burst(2);
+        connection.publish_burst(2)?;
     }
+    Some(())
 }
 
 async fn subscribe(client: Client, protocol: Protocol, role: Role, changes: Arc<Notify>) {
