@@ -68,6 +68,8 @@ pub(crate) enum StreamEvent {
     SubjectsFound(ReplyTo, Box<FoundSubjects>),
     /// A batch of `bytes` bytes, which ends with the offset `last`, was appended to a changelog.
     ChangelogAppended { log: LogId, last: u64, bytes: usize },
+    /// The writes have completed that preceded a repeated declaration of the stream of this name.
+    CreationAwaited(ReplyTo, Bytes),
     /// The stream of this name has taken over subjects that were read through views.
     Promoted(Bytes),
     /// A tail reader may have new records.

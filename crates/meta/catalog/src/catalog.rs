@@ -83,7 +83,7 @@ impl Stream {
 
     /// Returns the stream's row in the catalog.
     pub fn row(&self) -> RowChange {
-        (key(kind::STREAM, &self.name), Some(row::encode(self)))
+        (stream_key(&self.name), Some(row::encode(self)))
     }
 
     /// Returns `true` if the stream captures a subject that `filter` matches and that is not private.
@@ -623,7 +623,7 @@ impl Catalog {
             changes.push((view_key(name), None));
         }
         let stream = self.take_stream(name)?;
-        changes.push((key(kind::STREAM, name), None));
+        changes.push((stream_key(name), None));
         let listed = self.listed_views().filter(|view| stream.logs.contains(&view.log));
         for name in listed.map(|view| view.name.clone()).collect::<Vec<_>>() {
             self.take_view(&name);
@@ -854,6 +854,11 @@ fn key(kind: u8, name: &[u8]) -> Bytes {
     key.push(kind);
     key.extend_from_slice(name);
     Bytes::from(key)
+}
+
+/// Returns the row key of a stream.
+pub fn stream_key(name: &[u8]) -> Bytes {
+    key(kind::STREAM, name)
 }
 
 /// Returns the row key of a view.

@@ -19,7 +19,7 @@ mod stream_index;
 
 pub use catalog::{
     Catalog, NAME_BYTES_MAX, PredecessorLog, RowChange, Stream, StreamRow, VIEW_PARTITIONS_MAX,
-    View, check_options, is_stream_name, view_key,
+    View, check_options, is_stream_name, stream_key, view_key,
 };
 pub use moves::{MovePhase, PartitionMove, PartitionMoves};
 pub use queue::{Queue, is_queue_stream, queue_of_subject, queue_subject};

@@ -172,6 +172,29 @@ fn new_stream_keeps_messages_of_others_when_create_request_fails() {
 }
 
 #[test]
+fn repeated_declaration_reports_only_a_stored_stream_as_existing() {
+    for (is_full, expected) in
+        [(false, RequestError::Exists), (true, RequestError::ResourceExhausted)]
+    {
+        let (engine, mut broker) = setup();
+        let declare =
+            || StreamRequest::Declare(Box::new(declaration("t", "t", Retention::default())));
+        engine.hold_writes(true);
+        broker.start(conn(1), declare());
+        let repeated = broker.start(conn(2), declare());
+        broker.run_until_idle();
+        assert!(!broker.sink.replies.contains_key(&repeated), "the stream is not stored yet");
+
+        engine.set_full(is_full);
+        engine.hold_writes(false);
+        engine.release_all();
+        broker.run_until_idle();
+        let reply = &broker.sink.replies[&repeated];
+        assert!(matches!(reply, Reply::Error(error) if *error == expected), "{reply:?}");
+    }
+}
+
+#[test]
 fn failed_promotion_restores_view_with_its_id_and_offsets() {
     let (engine, mut broker) = setup();
     for _ in 0..3 {

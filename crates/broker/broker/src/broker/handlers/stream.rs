@@ -12,6 +12,7 @@ pub(crate) mod alter;
 pub(crate) mod api;
 pub(crate) mod changelog;
 pub(crate) mod copies;
+pub(crate) mod exists;
 pub(crate) mod expire;
 pub(crate) mod fetch;
 pub(crate) mod filter_view;
@@ -414,6 +415,7 @@ impl StreamHandler<'_> {
                     Reply::Declared(Declared::Stream(Box::new(status))),
                 );
             }
+            Err(RequestError::Exists) => self.reject_existing(cx, reply_to, &declaration.name),
             Err(error) => cx.reject(reply_to, error),
         }
     }
