@@ -1,8 +1,10 @@
 //! A worker's part in direct routes (ADR 95): it dials peer connections, and records the
 //! interruptions that can cost live messages.
 
+use std::time::Duration;
+
 use bytes::Bytes;
-use consensus::simulation::{sleep, spawn};
+use consensus::simulation::{elapsed, sleep, spawn};
 use history::Event;
 use shard_client::{ClosedShardConnection, ShardConnectionId, ShardRouter, ShardRouterStats};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -17,6 +19,8 @@ const STALL_INTERVAL: usize = 12;
 const STALLS_MS: [u64; 6] = [5, 5, 30, 30, 200, 2_000];
 /// One of this many delays lasts until the peer connection has ended.
 const PARTITION_INTERVAL: usize = 60;
+/// A router repeats the attachment of a client to its home after 100 ms. The rest is for the network.
+const ATTACH_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the name of a worker in the history.
 pub(crate) fn server_name(node: usize, worker: u16) -> String {
@@ -33,6 +37,8 @@ pub(crate) struct DirectRoutes {
     interruptions: u64,
     /// `true` if the history says that this worker is interrupted.
     is_interrupted: bool,
+    /// The time by which the clients that have arrived during an interruption are attached.
+    attached_at: Option<Duration>,
 }
 
 impl DirectRoutes {
@@ -51,6 +57,7 @@ impl DirectRoutes {
             counted: ShardRouterStats::default(),
             interruptions: 0,
             is_interrupted: false,
+            attached_at: None,
         }
     }
 
@@ -102,6 +109,14 @@ impl DirectRoutes {
         }
     }
 
+    /// Prolongs the interruption for a client that arrives while its home is unavailable. The router
+    /// confirms its subscriptions at once, but passes them on only when it attaches the client.
+    pub(crate) fn on_client(&mut self, router: &ShardRouter) {
+        if !router.is_shard_available(self.process.world.clients_home()) {
+            self.attached_at = Some(elapsed() + ATTACH_DELAY);
+        }
+    }
+
     /// Counts the new routes, and records whether the clients are cut off from their home.
     pub(crate) fn report(&mut self, router: &ShardRouter) {
         let world = &self.process.world;
@@ -121,7 +136,15 @@ impl DirectRoutes {
         if std::mem::replace(&mut self.interruptions, interruptions) != interruptions {
             self.set_interrupted(true);
         }
-        self.set_interrupted(!router.is_shard_available(home) || failover.interrupted > 0);
+
+        let is_available = router.is_shard_available(home);
+        if is_available {
+            self.attached_at.take_if(|attached_at| *attached_at < elapsed());
+        } else if let Some(attached_at) = &mut self.attached_at {
+            *attached_at = elapsed() + ATTACH_DELAY;
+        }
+        let awaits_attachment = self.attached_at.is_some();
+        self.set_interrupted(!is_available || failover.interrupted > 0 || awaits_attachment);
     }
 
     fn set_interrupted(&mut self, is_interrupted: bool) {
