@@ -30,7 +30,7 @@ pub(crate) fn choose(world: &World) {
     for node in 0..NODES {
         let limits = Limits {
             disk_bytes: replicas * REPLICA_BYTES + world.choose(&[2_560, 3_072, 8_192]) * KIB,
-            bytes_per_second: world.choose(&[512, 2_048, 16_384]) * KIB,
+            bytes_per_second: world.choose(&[1_024, 2_048, 16_384]) * KIB,
             loss_per_mille: world.choose(&[0, 0, 0, 2]),
         };
         world.state().machines[node].limits = limits;
@@ -46,7 +46,7 @@ pub(crate) fn tighten(world: &World) {
         let used_bytes = disk_space::used_bytes(&world.state().machines[node]) as u64;
         limits.disk_bytes = used_bytes + world.choose(&[256, 512, 1_024]) * KIB;
     } else {
-        limits.bytes_per_second = world.choose(&[16, 32, 64]) * KIB;
+        limits.bytes_per_second = world.choose(&[16, 32, 64, 512]) * KIB;
     }
 
     world.note(format!("node {node} gets the {limits:?}"));
