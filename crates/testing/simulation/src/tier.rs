@@ -29,6 +29,7 @@ pub(crate) fn open(world: &World) -> Option<&'static ObjectTier> {
     let options = TierOptions {
         local_max_age_ms: Some(world.choose(&[0, 0, 1_000])),
         object_bytes: world.choose(&[4, 64]) << 10,
+        upload_concurrency: world.choose(&[1, 4]),
         cache_bytes: world.choose(&[16, 64]) << 10,
         delete_delay: world.millis(200..2_000),
         retry_interval: RETRY_INTERVAL,
