@@ -5,8 +5,8 @@
 //!  shutdown  not ready -> hand over leadership -> close connections -> leave Raft -> close replica
 //! ```
 //!
-//! Shard 0 (`meta`) has the metadata. A shard's *kernel*, its brokers, runs only on its leader. The
-//! *front* is the state with which any node answers and forwards HTTP requests.
+//! The glossary in `ARCHITECTURE.md` defines *shard* and *kernel*. The *front* is the state with
+//! which any node answers and forwards HTTP requests.
 //!
 //! For disaster recovery, a *standby* cluster copies a *primary* one. When the standby takes over,
 //! the primary is *stopped*: its nodes restart, and then only let the standby copy the last writes.
