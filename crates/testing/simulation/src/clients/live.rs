@@ -57,7 +57,27 @@ enum Role {
     Member,
 }
 
+/// Starts the clients as soon as their home knows their tenant. Until then it refuses them, which
+/// costs live messages like an interruption, but which a worker cannot report as one.
 pub(crate) fn start(world: &World) {
+    if world.tenant_home.is_none() {
+        return start_clients(world);
+    }
+
+    let world = world.clone();
+    spawn(async move {
+        let is_acknowledged =
+            |event: &Event| matches!(event, Event::Sent { outcome: Outcome::Ok, .. });
+        while !world.state().events.iter().any(is_acknowledged) {
+            sleep(Duration::from_millis(50)).await;
+        }
+        if !world.state().is_healed {
+            start_clients(&world);
+        }
+    });
+}
+
+fn start_clients(world: &World) {
     let changes = Arc::new(Notify::new());
     for (name, protocol) in [("live-mqtt", Protocol::Mqtt), ("live-nats", Protocol::Nats)] {
         spawn(publish(Client::new(world, name), protocol, changes.clone()));
