@@ -50,6 +50,8 @@ fn cluster_keeps_its_guarantees_under_faults() {
     let mut missing = Vec::from(COVERAGE);
     for seed in 0..200 {
         let report = run(seed, None);
+        // The first three seeds have every kind of client, and one has an object tier.
+        assert!(seed >= 3 || report == run(seed, None), "the replay of seed {seed} differs");
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
         missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
         if seed >= 11 && missing.is_empty() {
@@ -96,13 +98,6 @@ fn planned_handovers_disconnect_nobody() {
 #[test]
 fn weak_machine_breaks_no_guarantee() {
     assert_eq!(run_tight(0).findings(), [""; 0]);
-}
-
-#[test]
-fn seed_replays_identically() {
-    for seed in 100..103 {
-        assert!(run(seed, None) == run(seed, None), "seed {seed}");
-    }
 }
 
 /// Asserts that the history checker reports one of the guarantees for one of the first seeds.
