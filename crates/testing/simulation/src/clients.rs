@@ -86,6 +86,8 @@ pub(crate) fn start(world: &World) {
     if is_sharded && !one_in(4) {
         let filter = world.choose(&[kafka::TOPIC, "$share/bridges/log", "unused"]);
         let bridge = client("bridge");
+        // The run waits for the progress of a producer only if it knows that producer in time.
+        bridge.declare_producer(true);
         spawn(async move {
             // A publish before the creation would make the topic a view of the default stream.
             kafka::create_topic(&bridge, kafka::TOPIC, 1).await;
@@ -93,6 +95,7 @@ pub(crate) fn start(world: &World) {
         });
     }
     if is_sharded && one_in(2) {
+        client("sensor").declare_producer(false);
         let monitor = client("monitor");
         let reader = client("telemetry-reader");
         spawn(async move {

@@ -35,14 +35,22 @@ enum Kind {
     MqttQos1,
 }
 
+const KINDS: [Kind; 4] =
+    [Kind::JetStreamWithId, Kind::JetStreamWithoutId, Kind::Kafka, Kind::MqttQos1];
+
 pub(crate) fn start(world: &World) {
+    // A producer that never gets its stream must count as one without progress.
+    for kind in KINDS {
+        Client::new(world, &format!("{kind:?}")).declare_producer(false);
+    }
+
     let world = world.clone();
     spawn(async move {
         let reader = Client::new(&world, "pipeline-reader");
         nats::create(&reader, STREAM, STREAM).await;
         spawn(kafka::consume(reader, PARTITION));
 
-        for kind in [Kind::JetStreamWithId, Kind::JetStreamWithoutId, Kind::Kafka, Kind::MqttQos1] {
+        for kind in KINDS {
             spawn(produce(world.clone(), kind));
         }
     });
