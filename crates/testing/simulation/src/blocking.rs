@@ -28,7 +28,7 @@ use crate::world::{PlantedFault, Process, World};
 
 type WriteResult = Result<Committed, SubmitError>;
 
-/// What the second thread waits for.
+/// The reason for a wait of the second thread.
 enum Wait {
     Write(WriteBatch, mpsc::Sender<WriteResult>),
     Time(Duration),

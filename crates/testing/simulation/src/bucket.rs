@@ -47,7 +47,7 @@ pub(crate) enum Condition {
     LosesAnswers,
 }
 
-/// What happens to one request.
+/// The outcome of one request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Answered,

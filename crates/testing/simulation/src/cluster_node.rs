@@ -69,7 +69,7 @@ fn on_failed_start(process: &Process, shard: ShardId, error: &dyn std::error::Er
 
 impl Executor for Process {
     fn spawn(&self, _: u16, task: BoxFuture<'static, ()>) {
-        // The task of a dead process is dropped, so that nobody waits for its result.
+        // The task of a dead process is dropped, so that no caller waits for its result.
         if self.is_alive() {
             Self::spawn(self, tasks::run_on_machine(self.clone(), task));
         }

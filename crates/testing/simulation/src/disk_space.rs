@@ -1,7 +1,7 @@
 //! The space of a machine's disk, which its replicas share.
 //!
 //! Each replica has a file system of its own. Only one replica runs at a time, so its capacity is
-//! set to what the others have left before each call that can write.
+//! set to the space that the others have left, before each call that can write.
 
 use std::time::Duration;
 

@@ -300,7 +300,7 @@ pub(crate) struct SyncReports {
     pub(crate) behind_at: Option<Duration>,
 }
 
-/// What the simulation knows about a shard as a whole.
+/// The simulation's knowledge of a shard as a whole.
 #[derive(Default)]
 pub(crate) struct ShardState {
     /// The committed voters, each with its node.
@@ -309,7 +309,7 @@ pub(crate) struct ShardState {
     pub(crate) term: u64,
     /// The last time at which a leader has reported these voters without a change in progress.
     pub(crate) voters_seen_at: Duration,
-    /// What the leaders have reported about each replica.
+    /// The leaders' reports about each replica.
     pub(crate) sync_reports: BTreeMap<NodeId, SyncReports>,
     /// The first digest that a replica has had at an index.
     pub(crate) digests: BTreeMap<u64, u64>,

@@ -104,7 +104,7 @@ fn topic(subject: &str) -> Vec<u8> {
     string(&subject.replace('.', "/").replace('*', "+"))
 }
 
-/// What a server sends to these clients.
+/// A packet that a server sends to these clients.
 enum Packet {
     Message {
         subject: String,
