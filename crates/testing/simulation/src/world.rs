@@ -120,7 +120,11 @@ impl Sender {
     /// Like [`Self::send`], but waits while the queue of the link is full.
     pub(crate) async fn send_with_backpressure(&self, data: Bytes) {
         let is_alive = || self.1.as_ref().is_none_or(Process::is_alive);
-        let Some(link) = self.2.as_ref().filter(|_| is_alive()) else { return self.send(data) };
+        if !is_alive() {
+            return;
+        }
+
+        let Some(link) = &self.2 else { return self.send(data) };
         let sent = link.transmit_in_turns(data.len()).await;
         if is_alive() {
             let _ = self.0.send((sent, data));
