@@ -121,9 +121,11 @@ pub(crate) fn open_replica(
     let tier = tier::open(&process.world);
     let options = Options { tier, ..journal_options(&process.world) };
     let opened = JournalReplica::open_inline(Arc::new(disk), options);
-    let journal = Arc::new(opened.map_err(|error| match error {
-        OpenError::DamagedReplica(_) => io::Error::new(io::ErrorKind::InvalidData, error),
-        _ => io::Error::other(error),
+    let journal = Arc::new(opened.map_err(|error| {
+        // By this kind, the crate `cluster` recognizes a replica that it can set aside.
+        let is_damaged = matches!(error, OpenError::DamagedReplica(_));
+        let kind = if is_damaged { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
+        io::Error::new(kind, error)
     })?);
     process.replica(shard, |replica| {
         replica.journal = Some(journal.clone());
