@@ -37,7 +37,7 @@ pub(crate) struct DirectRoutes {
     interruptions: u64,
     /// `true` if the history says that this worker is interrupted.
     is_interrupted: bool,
-    /// The time by which the clients that have arrived during an interruption are attached.
+    /// The time by which the router has attached its clients, or `None` without the home.
     attached_at: Option<Duration>,
 }
 
@@ -109,14 +109,6 @@ impl DirectRoutes {
         }
     }
 
-    /// Prolongs the interruption for a client that arrives while its home is unavailable. The router
-    /// confirms its subscriptions at once, but passes them on only when it attaches the client.
-    pub(crate) fn on_client(&mut self, router: &ShardRouter) {
-        if !router.is_shard_available(self.process.world.clients_home()) {
-            self.attached_at = Some(elapsed() + ATTACH_DELAY);
-        }
-    }
-
     /// Counts the new routes, and records whether the clients are cut off from their home.
     pub(crate) fn report(&mut self, router: &ShardRouter) {
         let world = &self.process.world;
@@ -137,14 +129,14 @@ impl DirectRoutes {
             self.set_interrupted(true);
         }
 
-        let is_available = router.is_shard_available(home);
-        if is_available {
-            self.attached_at.take_if(|attached_at| *attached_at < elapsed());
-        } else if let Some(attached_at) = &mut self.attached_at {
-            *attached_at = elapsed() + ATTACH_DELAY;
-        }
-        let awaits_attachment = self.attached_at.is_some();
-        self.set_interrupted(!is_available || failover.interrupted > 0 || awaits_attachment);
+        // Without the home, a router confirms a subscription at once, and passes it on only when it
+        // attaches the client again.
+        self.attached_at = match router.is_shard_available(home) {
+            true => self.attached_at.or(Some(elapsed() + ATTACH_DELAY)),
+            false => None,
+        };
+        let is_attached = self.attached_at.is_some_and(|attached_at| attached_at <= elapsed());
+        self.set_interrupted(!is_attached || failover.interrupted > 0);
     }
 
     fn set_interrupted(&mut self, is_interrupted: bool) {

@@ -182,7 +182,6 @@ impl Worker {
                 self.shard_conns.insert(stream, (shard_conn, socket));
             }
             WorkerEvent::Accepted(stream, Port::Client(protocol, port), socket) => {
-                self.direct_routes.on_client(&self.router);
                 self.accept(stream, protocol, port, socket);
             }
             WorkerEvent::Dialed(stream, socket, protocol, dialed) => {
