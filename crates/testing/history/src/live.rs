@@ -1,7 +1,8 @@
 //! Checks the deliveries of live messages, which are not stored (MQTT QoS 0 and core NATS).
 //!
 //! A subscription gets the messages of each publisher once and in order. A message may be missing only
-//! if the server of its publisher or of a possible receiver was interrupted while it was in flight.
+//! if the server of its publisher or of a possible receiver was interrupted while it was in flight,
+//! or if the subscription may not have reached the home since such an interruption.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -34,6 +35,8 @@ struct Subscription<'a> {
     state: State,
     /// The number and the line of each message that it has received, by producer.
     received: BTreeMap<&'a str, Vec<(u64, usize)>>,
+    /// The lines of all these deliveries, in ascending order.
+    delivery_lines: Vec<usize>,
 }
 
 impl Subscription<'_> {
@@ -116,6 +119,7 @@ impl<'a> LiveHistory<'a> {
                 confirmed: NEVER,
                 state: State::Subscribing,
                 received: BTreeMap::new(),
+                delivery_lines: Vec::new(),
             });
         } else if let Event::Subscribed { reader } = event {
             self.advance(reader, line, State::Open);
@@ -160,6 +164,7 @@ impl<'a> LiveHistory<'a> {
 
         let MessageId(producer, number) = id;
         subscription.received.entry(producer).or_default().push((*number, line));
+        subscription.delivery_lines.push(line);
         let delivered = self.delivered.entry((subscription.audience, producer)).or_default();
         let highest = self.highest.entry((reader, producer)).or_default();
         if !delivered.insert(*number) {
@@ -229,7 +234,19 @@ impl<'a> LiveHistory<'a> {
                 (None, State::Disconnected) => return true,
             };
             self.is_interrupted(receiver.reader, message.line.max(receiver.requested)..end)
+                || self.may_be_in_transit(receiver, message.line)
         })
+    }
+
+    /// Returns `true` if a subscription can still be on its way to the home in a line. After an
+    /// interruption, a server sends its subscriptions without waiting for them, so only a delivery or a
+    /// confirmed end shows that one has arrived. One that never shows it is lost, which is no excuse.
+    fn may_be_in_transit(&self, subscription: &Subscription<'_>, line: usize) -> bool {
+        let lines = &subscription.delivery_lines;
+        let (earlier, later) = lines.split_at(lines.partition_point(|other| *other < line));
+        let has_arrived = !later.is_empty() || matches!(subscription.state, State::Unsubscribed(_));
+        let last_sign = earlier.last().copied().unwrap_or(subscription.requested);
+        has_arrived && self.is_interrupted(subscription.reader, last_sign..line)
     }
 
     /// Returns `true` if the server of a client was interrupted in one of these lines.

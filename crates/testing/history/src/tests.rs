@@ -87,6 +87,8 @@ resumed     {"event":"resumed","server":"of s"}
 subscribe   {"event":"subscribe","reader":"s","subjects":["t"]}
 send1       {"event":"send","id":["p",1],"subject":"t"}
 subscribed  {"event":"subscribed","reader":"s"}
+outage      {"event":"interrupted","server":"other"}
+restored    {"event":"resumed","server":"other"}
 join_a      {"event":"subscribe","reader":"a","subjects":["t"],"group":"g"}
 joined_a    {"event":"subscribed","reader":"a"}
 join_b      {"event":"subscribe","reader":"b","subjects":["t"],"group":"g"}
@@ -310,6 +312,18 @@ fn interruption_explains_only_the_loss_of_messages_in_flight() {
     assert_eq!(without_s2(("in_flight", "unused", "of a")), [NoLoss]);
     assert_eq!(without_s2(("late", "unused", "of s")), [NoLoss]);
     assert_eq!(without_s2(("late", "unused", "of p")), [NoLoss]);
+}
+
+#[test]
+fn restored_subscription_can_miss_messages_only_until_its_first_delivery() {
+    let after_outage = |missing: &[&'static str]| {
+        let mut edits = vec![("outage", "other", "of s"), ("restored", "other", "of s")];
+        edits.extend(missing.iter().map(|delivery| (*delivery, "", "")));
+        violations_in(LIVE, &edits)
+    };
+    assert_eq!(after_outage(&["s2"]), []);
+    assert_eq!(after_outage(&["s4"]), [NoLoss]);
+    assert_eq!(after_outage(&["s2", "s3", "s4"]), [NoLoss]);
 }
 
 #[test]

@@ -1,10 +1,8 @@
 //! A worker's part in direct routes (ADR 95): it dials peer connections, and records the
 //! interruptions that can cost live messages.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use consensus::simulation::{elapsed, sleep, spawn};
+use consensus::simulation::{sleep, spawn};
 use history::Event;
 use shard_client::{ClosedShardConnection, ShardConnectionId, ShardRouter, ShardRouterStats};
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -19,8 +17,6 @@ const STALL_INTERVAL: usize = 12;
 const STALLS_MS: [u64; 6] = [5, 5, 30, 30, 200, 2_000];
 /// One of this many delays lasts until the peer connection has ended.
 const PARTITION_INTERVAL: usize = 60;
-/// A router repeats the attachment of a client to its home after 100 ms. The rest is for the network.
-const ATTACH_DELAY: Duration = Duration::from_millis(250);
 
 /// Returns the name of a worker in the history.
 pub(crate) fn server_name(node: usize, worker: u16) -> String {
@@ -37,8 +33,6 @@ pub(crate) struct DirectRoutes {
     interruptions: u64,
     /// `true` if the history says that this worker is interrupted.
     is_interrupted: bool,
-    /// The time by which the router has attached its clients, or `None` without the home.
-    attached_at: Option<Duration>,
 }
 
 impl DirectRoutes {
@@ -57,7 +51,6 @@ impl DirectRoutes {
             counted: ShardRouterStats::default(),
             interruptions: 0,
             is_interrupted: false,
-            attached_at: None,
         }
     }
 
@@ -129,14 +122,7 @@ impl DirectRoutes {
             self.set_interrupted(true);
         }
 
-        // Without the home, a router confirms a subscription at once, and passes it on only when it
-        // attaches the client again.
-        self.attached_at = match router.is_shard_available(home) {
-            true => self.attached_at.or(Some(elapsed() + ATTACH_DELAY)),
-            false => None,
-        };
-        let is_attached = self.attached_at.is_some_and(|attached_at| attached_at <= elapsed());
-        self.set_interrupted(!is_attached || failover.interrupted > 0);
+        self.set_interrupted(!router.is_shard_available(home) || failover.interrupted > 0);
     }
 
     fn set_interrupted(&mut self, is_interrupted: bool) {
