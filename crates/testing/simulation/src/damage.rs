@@ -11,8 +11,8 @@ use storage_journal::sim::SimFs;
 use storage_journal::vfs::Vfs;
 
 use crate::clock::wait_until;
-use crate::observer;
 use crate::world::{Process, World};
+use crate::{disk_space, observer};
 
 /// The endings of the files that are damaged.
 const SUFFIXES: [&str; 6] = [".pack", ".log", ".idx", ".seg", ".state", "CURRENT"];
@@ -40,7 +40,14 @@ pub(crate) async fn flip_bits(world: &World, shard: ShardId, first: usize) {
             }
             !is_current || journal.damage().is_empty()
         };
-        if !wait_until(REPAIR_LIMIT, is_repaired).await {
+        let mut is_in_time = wait_until(REPAIR_LIMIT, is_repaired).await;
+        if !is_in_time && disk_space::has_refused_since_open(process, shard) {
+            // A server's reserve has space for a second manifest, but that of these small segments
+            // does not.
+            disk_space::add_space_for_replica(process);
+            is_in_time = wait_until(REPAIR_LIMIT, is_repaired).await;
+        }
+        if !is_in_time {
             world.fail(format!("node {} has not repaired {:?}", process.node, journal.damage()));
         }
         if let Some(failure) = world.raft(shard, process.node).and_then(|it| it.status().failure) {

@@ -9,6 +9,7 @@ use broker_api::ShardId;
 use consensus::simulation::sleep;
 use storage_journal::sim::SimFs;
 
+use crate::limits::REPLICA_BYTES;
 use crate::world::{Machine, Process, World};
 
 /// Lets a replica use the space of its machine that is free now.
@@ -36,6 +37,12 @@ pub(crate) fn has_refused_since_open(process: &Process, shard: ShardId) -> bool 
         let refusals = replica.disk.as_ref().map_or(0, |disk| disk.counts().full);
         refusals > replica.refusals_before_open
     })
+}
+
+/// Enlarges the disk of a machine by the usual size of one replica.
+pub(crate) fn add_space_for_replica(process: &Process) {
+    process.machine(|machine| machine.limits.disk_bytes += REPLICA_BYTES);
+    process.world.count("disks enlarged for a repair");
 }
 
 /// Lets another program take the free space of some machines for a time.

@@ -5,7 +5,7 @@ use crate::world::{NODES, World};
 
 const KIB: u64 = 1 << 10;
 /// The usual size of a replica, most of which is its manifest. A snapshot needs as much again.
-const REPLICA_BYTES: u64 = 1_536 * KIB;
+pub(crate) const REPLICA_BYTES: u64 = 1_536 * KIB;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
