@@ -4,8 +4,7 @@
 //! request that could be ordered with them closes the route first.
 //!
 //! A live message is not stored and goes only to current subscribers. A connection is observed
-//! while it has a [`Publisher`], which collects its subjects. Its home is the shard with its
-//! subscriptions.
+//! while it has a [`Publisher`], which collects its subjects.
 //!
 //! A direct route carries live messages straight to the workers of their receivers, without passing
 //! through the home.
