@@ -57,6 +57,15 @@ pub(crate) struct NewPartitions {
     pub(crate) error: Option<broker_api::RequestError>,
 }
 
+/// A new stream that was not stored yet when a client declared it again.
+#[derive(Debug)]
+pub(crate) struct AwaitedCreation {
+    pub(crate) name: Bytes,
+    pub(crate) id: [u8; 16],
+    /// The tenant's number of streams that had been rolled back until then.
+    pub(crate) rollbacks: u64,
+}
+
 /// Events that continue work on streams.
 #[derive(Debug)]
 pub(crate) enum StreamEvent {
@@ -68,8 +77,8 @@ pub(crate) enum StreamEvent {
     SubjectsFound(ReplyTo, Box<FoundSubjects>),
     /// A batch of `bytes` bytes, which ends with the offset `last`, was appended to a changelog.
     ChangelogAppended { log: LogId, last: u64, bytes: usize },
-    /// The writes have completed that preceded a repeated declaration of the stream of this name.
-    CreationAwaited(ReplyTo, Bytes),
+    /// The writes have completed that preceded the repeated declaration of a stream.
+    CreationAwaited(ReplyTo, Box<AwaitedCreation>),
     /// The stream of this name has taken over subjects that were read through views.
     Promoted(Bytes),
     /// A tail reader may have new records.

@@ -269,6 +269,7 @@ handler! {
         creators: Creators,
         timers: Timers<TimerEvent>,
         random: u64,
+        stream_rollbacks: u64,
     }
     stream_handler from TenantState, TopologyHandler<'_>
 }
@@ -303,6 +304,7 @@ handler! {
         settings: TenantSettings,
         timers: Timers<TimerEvent>,
         random: u64,
+        stream_rollbacks: u64,
     }
     topology_handler from TenantState
 }

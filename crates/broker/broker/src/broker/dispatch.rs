@@ -753,8 +753,8 @@ impl TenantHandle {
 
     fn on_stream_event(&mut self, cx: &mut RequestContext<'_>, event: StreamEvent) {
         match event {
-            StreamEvent::CreationAwaited(reply_to, stream) => {
-                self.broker.lock().stream_handler().on_creation_awaited(cx, reply_to, &stream)
+            StreamEvent::CreationAwaited(reply_to, awaited) => {
+                self.broker.lock().stream_handler().on_creation_awaited(cx, reply_to, &awaited)
             }
             StreamEvent::Promoted(stream) => {
                 self.broker.lock().stream_handler().redirect_tail_readers(cx, &stream)

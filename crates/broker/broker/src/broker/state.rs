@@ -97,6 +97,8 @@ pub(crate) struct TenantState {
     pub(super) random: u64,
     /// The generator of secret values.
     pub(super) secrets: SecureRandom,
+    /// Number of new streams that were removed again because their write had failed.
+    pub(super) stream_rollbacks: u64,
     /// Number of sweeps since startup.
     pub(super) ticks: u64,
     /// Memory of sessions and connections at the last measurement.
@@ -156,6 +158,7 @@ impl TenantState {
             deadlines: DurableTimers::default(),
             random,
             secrets,
+            stream_rollbacks: 0,
             ticks: 0,
             memory_usage: MemoryUsage::default(),
             blocked_reason: None,

@@ -195,6 +195,23 @@ fn repeated_declaration_reports_only_a_stored_stream_as_existing() {
 }
 
 #[test]
+fn repeated_declaration_before_a_deletion_reports_no_failure() {
+    let (engine, mut broker) = setup();
+    let declare = || StreamRequest::Declare(Box::new(declaration("t", "t", Retention::default())));
+    engine.hold_writes(true);
+    broker.start(conn(1), declare());
+    let repeated = broker.start(conn(2), declare());
+    broker.start(conn(3), StreamRequest::Delete(StreamRef::Name("t".into())));
+
+    engine.hold_writes(false);
+    engine.release_all();
+    broker.run_until_idle();
+
+    let reply = &broker.sink.replies[&repeated];
+    assert!(matches!(reply, Reply::Error(RequestError::Exists)), "{reply:?}");
+}
+
+#[test]
 fn failed_promotion_restores_view_with_its_id_and_offsets() {
     let (engine, mut broker) = setup();
     for _ in 0..3 {

@@ -80,6 +80,7 @@ impl TenantState {
         // published to it, so it stays.
         let is_stored = cx.shared.engine.bounds(log).is_some();
         if !is_stored && let Some(stream) = stream.cloned() {
+            self.stream_rollbacks += 1;
             let view = view_key(&stream.name);
             self.stream_handler().take_stream(cx, &StreamOrView::Stream(stream), ops);
             // The view that the stream replaced still has its row, so restore it.

@@ -4,7 +4,6 @@
 //! stored, and its write can still fail or be lost with the leader, so that answer waits for the write.
 
 use broker_api::RequestError;
-use bytes::Bytes;
 use catalog::stream_key;
 use storage::{LogId, WriteMode};
 
@@ -13,7 +12,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::tables::table;
 use crate::context::{Context, EventContext};
 use crate::request_context::RequestContext;
-use crate::streams::StreamEvent;
+use crate::streams::{AwaitedCreation, StreamEvent};
 
 impl StreamHandler<'_> {
     /// Replies with [`RequestError::Exists`] once the stream with this name is stored.
@@ -23,13 +22,15 @@ impl StreamHandler<'_> {
         reply_to: ReplyTo,
         name: &[u8],
     ) {
-        let is_pending = self.catalog.stream(name).is_some() && !self.is_stored(cx, name);
-        if !is_pending {
-            return cx.reject(reply_to, RequestError::Exists);
-        }
+        let stream = match self.catalog.stream(name) {
+            Some(stream) if !self.is_stored(cx, name) => stream,
+            Some(_) | None => return cx.reject(reply_to, RequestError::Exists),
+        };
 
         // An empty write completes after the earlier ones, whose result the storage then shows.
-        let event = StreamEvent::CreationAwaited(reply_to, Bytes::copy_from_slice(name));
+        let rollbacks = *self.stream_rollbacks;
+        let awaited = AwaitedCreation { name: stream.name.clone(), id: stream.id, rollbacks };
+        let event = StreamEvent::CreationAwaited(reply_to, Box::new(awaited));
         cx.submit(Vec::new(), WriteMode::Durable, cx.worker, move |_| event);
     }
 
@@ -38,12 +39,15 @@ impl StreamHandler<'_> {
         &self,
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
-        name: &[u8],
+        awaited: &AwaitedCreation,
     ) {
-        match self.is_stored(cx, name) {
-            true => cx.reject(reply_to, RequestError::Exists),
-            false => cx.reject(reply_to, RequestError::ResourceExhausted),
-        }
+        let has_failed = match self.catalog.stream(&awaited.name) {
+            Some(stream) if stream.id == awaited.id => !self.is_stored(cx, &awaited.name),
+            // Without a rollback, a client has deleted the stream, which did exist until then.
+            Some(_) | None => *self.stream_rollbacks != awaited.rollbacks,
+        };
+        let error = if has_failed { RequestError::ResourceExhausted } else { RequestError::Exists };
+        cx.reject(reply_to, error);
     }
 
     /// Returns `true` if the storage has the row of a stream, or one of its logs.
