@@ -87,6 +87,7 @@ impl Server {
         let node = Arc::new(Node { cluster_id: "fuzz".to_owned(), limits, ..Node::default() });
         let queue = Arc::new(EventQueue::default());
         let options = TenantOptions {
+            read_memory: Arc::default(),
             node: Node::clone(&node).into(),
             seed: broker_api::Seed([0; 32]),
             default_stream: DefaultStream {
