@@ -469,6 +469,9 @@ impl Resumption {
             worker.reply(conn, id, Reply::Done);
             return Disposition::Answered;
         }
+        if connection.ends_restored_share(&request) {
+            return Disposition::Send(connection.send(id, request));
+        }
 
         let becomes_urgent =
             matches!(connection.state, State::Waiting { .. }) && is_urgent(id, &request);

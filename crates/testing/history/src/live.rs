@@ -225,12 +225,8 @@ impl<'a> LiveHistory<'a> {
         }
 
         let all = self.subscriptions.values().flatten();
-        let audience = all.filter(|it| it.audience == subscription.audience);
-        if audience.clone().any(|member| self.is_still_leaving(member, message.line)) {
-            return true;
-        }
-
-        let mut receivers = audience.filter(|it| it.can_receive(message));
+        let mut receivers =
+            all.filter(|it| it.audience == subscription.audience && it.can_receive(message));
         receivers.any(|receiver| {
             let end = match (receiver.successor_of(id), receiver.state) {
                 (Some((_, line)), _) | (None, State::Unsubscribed(line)) => line,
@@ -240,15 +236,6 @@ impl<'a> LiveHistory<'a> {
             self.is_interrupted(receiver.reader, message.line.max(receiver.requested)..end)
                 || self.may_be_in_transit(receiver, message.line)
         })
-    }
-
-    /// Returns `true` if a member has left its group during an interruption that lasts until a line.
-    /// Its server tells the home only when it resumes, so the home can still choose that member.
-    fn is_still_leaving(&self, member: &Subscription<'_>, line: usize) -> bool {
-        let State::Unsubscribed(left_at) = member.state else { return false };
-        let all = self.servers.get(member.reader).and_then(|server| self.interruptions.get(server));
-        left_at < line
-            && all.into_iter().flatten().any(|it| it.contains(&left_at) && it.contains(&line))
     }
 
     /// Returns `true` if a subscription can still be on its way to the home in a line. After an

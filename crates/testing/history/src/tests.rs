@@ -334,13 +334,6 @@ fn group_can_lose_the_messages_of_a_failed_member() {
 }
 
 #[test]
-fn member_that_leaves_during_an_interruption_can_take_messages() {
-    let without_a4 = |edit| violations_in(LIVE, &[("a4", "", ""), edit]);
-    assert_eq!(without_a4(("late", "unused", "of b")), []);
-    assert_eq!(without_a4(("outage", "other", "of s")), [NoLoss]);
-}
-
-#[test]
 fn live_message_after_the_end_of_a_subscription_is_phantom() {
     assert_eq!(violations_in(LIVE, &[("a4", r#""a""#, r#""b""#)]), [NoLoss, NoPhantom]);
 }

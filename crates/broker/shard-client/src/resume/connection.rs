@@ -284,6 +284,25 @@ impl ResumableConnection {
         self.held.push_back(id, request);
     }
 
+    /// Returns `true` for a request that ends a shared subscription which the next leader already has
+    /// again. Held with the others, it would let that member take messages that nobody receives.
+    pub(super) fn ends_restored_share(&self, request: &Request) -> bool {
+        let Request::Session(SessionRequest::Unsubscribe(number)) = request else { return false };
+        let is_restored = match self.state.phase() {
+            Some(Phase::Subscribing(next)) => *number < next,
+            phase => matches!(phase, Some(Phase::Delayed | Phase::Releasing)),
+        };
+        let is_shared = self.saved.subscriptions().get(number).is_some_and(|saved| saved.is_shared);
+        // The request must not overtake one that replaces the subscription.
+        let replaces = |held: &HeldRequest| {
+            let Request::Session(SessionRequest::Subscribe(subscribe)) = &held.request else {
+                return false;
+            };
+            subscribe.number == *number
+        };
+        is_restored && is_shared && !self.held.iter().any(replaces)
+    }
+
     /// Returns `true` for a request that has no effect and only asks whether the earlier ones
     /// without a reply have been executed, while none of them is held. A ping makes such a request.
     pub(super) fn is_idle_barrier(&self, request: &Request) -> bool {
@@ -498,6 +517,8 @@ impl ResumableConnection {
         let mut repeated = Vec::new();
         for SentRequest { id, recovery, .. } in self.sent.take_all() {
             if let Recovery::Repeat(request) = recovery {
+                // The reply to an earlier request can have saved the subscription again.
+                self.saved.forget_cancelled(&request);
                 repeated.push((id, request));
             } else if let Some(id) = id {
                 output(Output::Reply(id, Reply::Error(RequestError::UnknownOutcome)));
@@ -713,6 +734,10 @@ fn remove_transient_tags(request: &mut Request) {
 
 #[cfg(test)]
 mod tests {
+    use broker_api::{Subscribe, SubscriptionGroup};
+    use model::filter::Filter;
+    use model::record::Exchange;
+
     use super::*;
 
     #[test]
@@ -728,5 +753,52 @@ mod tests {
             panic!("the settlement is not held");
         };
         assert_eq!(held.tags, [stored]);
+    }
+
+    /// Returns a connection that is a member of a queue group with the subscriptions 1 and 2.
+    fn member_of_groups() -> ResumableConnection {
+        let client = Client::new(([10, 0, 0, 1], 5).into(), 1);
+        let mut connection = ResumableConnection::new(client, 0);
+        for number in [1, 2] {
+            connection.saved.record_effect(join_group(number), &Reply::Subscribed);
+        }
+        connection
+    }
+
+    fn join_group(number: u32) -> Request {
+        let live = Subscribe::live(number, Exchange::SHARED, Filter::nats(b"jobs").unwrap());
+        SessionRequest::Subscribe(Subscribe { group: Some(SubscriptionGroup::Queue), ..live })
+            .into()
+    }
+
+    fn leave_group(number: u32) -> Request {
+        SessionRequest::Unsubscribe(number).into()
+    }
+
+    #[test]
+    fn subscription_that_has_ended_during_a_failover_is_not_restored() {
+        let mut connection = member_of_groups();
+        let (joining, _) = connection.send(Some(RequestId(1)), join_group(3));
+        connection.send(Some(RequestId(2)), leave_group(3));
+        let replied = connection.on_reply(joining.unwrap(), Reply::Subscribed, &mut |_| {});
+        assert!(replied.is_ok());
+
+        assert!(connection.interrupt(false, Instant::now(), &mut |_: Output| {}).is_ok());
+        connection.hold(None, leave_group(1));
+        assert!(connection.saved.subscriptions().keys().eq(&[2]));
+    }
+
+    #[test]
+    fn member_leaves_its_group_at_once_when_it_has_been_restored() {
+        let mut connection = member_of_groups();
+        let phase = Phase::Subscribing(2);
+        connection.state = State::Restoring { generation: 1, deadline: Instant::now(), phase };
+        assert!(connection.ends_restored_share(&leave_group(1)));
+        assert!(!connection.ends_restored_share(&leave_group(2)));
+
+        connection.enter(Phase::Delayed);
+        assert!(connection.ends_restored_share(&leave_group(2)));
+        connection.hold(None, join_group(2));
+        assert!(!connection.ends_restored_share(&leave_group(2)));
     }
 }

@@ -118,11 +118,13 @@ impl SavedState {
         self.forget_cancelled(request);
     }
 
-    /// Keeps a cancelled consumer from being restored, even if the request is only held. It could
-    /// otherwise take messages that its session no longer wants.
+    /// Keeps an ended consumer or subscription from being restored, even if the request is only held.
+    /// It could otherwise take messages from the other members of its group.
     #[inline]
     pub(super) fn forget_cancelled(&mut self, request: &Request) {
-        if let Request::Queue(QueueRequest::Cancel(number)) = request {
+        if let Request::Queue(QueueRequest::Cancel(number))
+        | Request::Session(SessionRequest::Unsubscribe(number)) = request
+        {
             self.remove_subscription(*number);
         }
     }
