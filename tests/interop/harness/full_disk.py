@@ -9,7 +9,12 @@ from harness.waiting import wait_until
 
 PASSWORD = "admin-password"
 SETUP = [
-    "stream create events --filter events",
+    # Without a quota, the publisher would only get a share of the disk.
+    "tenant create filler",
+    "quota set tenant:filler --stored-bytes 1TiB",
+    "user set filler --tenant filler --role admin",
+    "user password filler --password-stdin",
+    "stream create events --filter events --in filler",
     "stream create jobs --filter jobs/# --retention-policy interest",
     "stream create old --filter old",
     "consumer create jobs worker",
@@ -48,8 +53,8 @@ REMEDIES = [
 ]
 
 
-def logged_in(client):
-    client.paho.username_pw_set("admin", PASSWORD)
+def logged_in(client, user="admin"):
+    client.paho.username_pw_set(user, PASSWORD)
     return client
 
 
@@ -58,13 +63,16 @@ def check_remedies(server, home, disks):
     ctl = Ctl(home, server)
     ctl.run("setup", "--password-stdin", text=PASSWORD)
     for command in SETUP:
-        ctl.run(*command.split(), text="content")
+        ctl.run(*command.split(), text=PASSWORD)
     with logged_in(Client(server.address("mqtt"), V311, "device", clean=False)) as device:
         device.subscribe("commands", 1)
         device.publish("status", b"online", 1, retain=True)
     (session,) = ctl.json("session", "list")
 
-    with logged_in(Client(server.address("mqtt"), V5)) as publisher:
+    with (
+        logged_in(Client(server.address("mqtt"), V5), "filler") as publisher,
+        logged_in(Client(server.address("mqtt"), V5)) as other_publisher,
+    ):
 
         def is_accepted():
             return not publisher.publish("events", os.urandom(100_000), 1).is_failure
@@ -76,9 +84,13 @@ def check_remedies(server, home, disks):
                 while other.write(bytes(4096)):
                     pass
 
+        # The default tenant may not have noticed the full disk yet. Only its settings must work before that.
+        ctl.run("stream", "alter", "old", "--max-age", "2h")
+        assert other_publisher.publish("old", b"record", 1).is_failure
+
         for command in REMEDIES:
             assert not is_accepted(), "the disk is still full"
             ctl.run(*command.format(session=session["id"]).split())
 
-        ctl.run("stream", "alter", "events", "--max-bytes", "1MiB")
+        ctl.run("stream", "alter", "events", "--max-bytes", "1MiB", "--in", "filler")
         wait_until(is_accepted, "publishing resumes", 60)

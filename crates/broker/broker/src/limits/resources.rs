@@ -113,7 +113,10 @@ impl ResourceMonitor {
 
     /// Lets a write of rows use the reserve while the disk is full, within the tenant's allowance.
     pub(crate) fn use_reserve(&self, engine: &dyn Engine, purpose: ReserveUse, ops: &mut Vec<Op>) {
-        if self.is_disk_full() && self.reserve.take(purpose, row_growth(engine, ops)) {
+        // The last health check can be older than the full disk. Only settings are rare enough to ask.
+        let is_full = self.is_disk_full()
+            || (matches!(purpose, ReserveUse::Settings) && engine.stats().health == Health::Full);
+        if is_full && self.reserve.take(purpose, row_growth(engine, ops)) {
             ops.insert(0, Op::UseReserve);
         }
     }

@@ -13,6 +13,7 @@ use crate::auth::audit::{Actor, AuditEvent, AuditKind, details};
 use crate::auth::policy_store::grantee_rows;
 use crate::broker::TenantBroker;
 use crate::broker::handlers::access::authenticate::login_action;
+use crate::context::reserve::ReserveUse;
 use crate::context::tables::change_error;
 use crate::limits::memory;
 
@@ -117,7 +118,13 @@ impl TenantBroker {
     ) -> Result<(), ChangeError> {
         // A row has the whole user or role, so it is written once for all its changes.
         let grantees: BTreeSet<_> = changes.iter().map(|(_, grantee)| grantee).collect();
-        let ops = grantees.into_iter().flat_map(|grantee| grantee_rows(after, grantee)).collect();
+        let mut ops =
+            grantees.into_iter().flat_map(|grantee| grantee_rows(after, grantee)).collect();
+        // An operator frees a full disk by deleting a tenant, which includes its users and its quota.
+        let actor_tenant = before.tenant(&actor.identity);
+        if actor_tenant.is_default() {
+            self.shared.resources.use_reserve(&*self.shared.engine, ReserveUse::Settings, &mut ops);
+        }
 
         let mut described = BTreeSet::new();
         let mut events = Vec::with_capacity(changes.len());
@@ -125,7 +132,6 @@ impl TenantBroker {
             let mut event = AuditEvent::done(actor, unix_ms, action);
             // An actor of the default tenant can change any tenant, so its event belongs to the
             // tenant of the grantee.
-            let actor_tenant = before.tenant(&actor.identity);
             event.tenant = if actor_tenant.is_default() {
                 tenant_of(&grantee, [after, before])
             } else {
