@@ -1,4 +1,4 @@
-//! Fuzzes the content of replicated log entries, and the rows of streams and users.
+//! Fuzzes the content of replicated log entries and transfers, and the rows of streams and users.
 
 #![no_main]
 

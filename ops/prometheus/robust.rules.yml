@@ -305,7 +305,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A replica does not keep up with the leader"
+          summary: "A replica is behind the leader, or is still catching up"
           runbook_url: docs/guides/monitor/runbook.md#robustreplicalag
       - alert: RobustShardLeader
         expr: robust_alarm{alarm="shard_leader"} == 1
@@ -369,5 +369,5 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "A replica has a full or failed disk, or was not admitted"
+          summary: "A replica has a full or failed disk, fails to fetch records, or was not admitted"
           runbook_url: docs/guides/monitor/runbook.md#robustreplicafault

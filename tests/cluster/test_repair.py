@@ -114,7 +114,7 @@ def test_scan_repairs_a_flipped_bit_on_every_node(found):
         cluster.hand_over(node)
         assert_readable(node, COUNT)
         assert node.metric("robust_storage_repaired_files_total") >= 1
-        assert node.metric("robust_cluster_snapshots_received_total") <= 2, "only a new replica copies everything"
+        assert node.metric("robust_cluster_snapshots_received_total") <= 2, "only a new replica needs a snapshot"
 
 
 def test_stopped_cluster_with_a_flipped_bit_in_every_wal_starts(found):

@@ -268,10 +268,10 @@ def test_standby_catches_up_after_an_outage_and_takes_over_the_objects(start, tm
     writer.write(512)
     wait_until(lambda: old.metric(alarm) == 1, "the alarm is raised", 45, interval=1)
     assert old.metric("robust_storage_tier_evicted_bytes_total") > 0
-    copies = new.log().count("copying a whole shard")
+    copies = new.log().count("receiving a snapshot")
     new.start()
     sites.await_copy()
-    assert new.log().count("copying a whole shard") > copies
+    assert new.log().count("receiving a snapshot") > copies
     wait_until(lambda: old.metric(alarm) == 0, "the alarm is cleared")
 
     # The old site uploads objects that the standby does not know, and later finds the fence.

@@ -36,6 +36,7 @@ pub(crate) fn cluster_frames(data: &[u8]) {
 pub(crate) fn log_entries(data: &[u8]) {
     let bytes = Bytes::copy_from_slice(data);
     storage_journal::fuzz_entry(&bytes);
+    storage_journal::fuzz_transfer(&bytes);
     let _ = parts::decode_mutations(bytes.clone());
     let _ = parts::decode_batch_meta(bytes.clone(), 0);
     let _ = storage::sizes::decode(data);

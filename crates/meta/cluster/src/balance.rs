@@ -316,7 +316,20 @@ impl<'a> Planner<'a> {
         }
         // Once the Raft group is founded, only its leader knows the voters for sure.
         let are_voters_unknown = plan.founder.is_some() && shard.leader.is_none();
-        self.eligible.contains(&node) || shard.has_voter(node) || are_voters_unknown
+        self.eligible.contains(&node)
+            || shard.has_voter(node)
+            || are_voters_unknown
+            || self.can_continue_transfer(node, shard)
+    }
+
+    /// Returns `true` if a node has begun to fetch the records of a shard, and is not lost. A restart
+    /// or a short stall must not cost a transfer that can have taken hours.
+    fn can_continue_transfer(&self, name: &str, shard: &ShardView) -> bool {
+        let is_stuck = shard.members.iter().any(|member| member.is_lost && member.node == name);
+        let is_fetching = |node: &NodeView| {
+            node.catch_up_of(shard.id).is_some() && !node.is_lost && !node.is_draining
+        };
+        !is_stuck && self.view.node(name).is_some_and(is_fetching)
     }
 
     /// Chooses a node to add to the `planned` ones of a shard.
@@ -593,6 +606,7 @@ impl<'a> Planner<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catch_up::CatchUp;
     use crate::shard_view::ReplicaReport;
     use crate::view::Roles;
 
@@ -733,6 +747,43 @@ mod tests {
         planner.table.leaving.push("c".to_owned());
         planner.repair();
         assert_eq!(plans(&planner), ["abd"]);
+    }
+
+    /// Returns the plan after a repair. The shard was moving from "c" to "d", which fetches records.
+    fn plan_during_transfer(change: fn(&mut ClusterView)) -> String {
+        let (mut table, mut view) = cluster("abcd", &["abc"]);
+        table.shards[0].nodes[2] = "d".to_owned();
+        view.shards[0].members.push(ShardMember { node: "d".to_owned(), ..<_>::default() });
+        let catch_up = Some(CatchUp::default());
+        view.nodes[3].replicas.push(ReplicaReport { shard: 1, catch_up, ..<_>::default() });
+        change(&mut view);
+
+        let mut planner = Planner::new(table, &view);
+        planner.repair();
+        plans(&planner).concat()
+    }
+
+    #[test]
+    fn move_survives_a_restart_of_its_target_until_that_is_lost() {
+        assert_eq!(plan_during_transfer(|view| view.nodes[3].is_online = false), "abd");
+        let lose = |view: &mut ClusterView| {
+            view.nodes[3].is_online = false;
+            view.nodes[3].is_lost = true;
+        };
+        assert_eq!(plan_during_transfer(lose), "abc");
+    }
+
+    #[test]
+    fn move_survives_a_stall_until_its_replica_is_lost() {
+        fn stall(view: &mut ClusterView) {
+            view.nodes[3].replicas[0].fault = Some("it makes no progress".to_owned());
+        }
+        assert_eq!(plan_during_transfer(stall), "abd");
+        let lose = |view: &mut ClusterView| {
+            stall(view);
+            view.shards[0].members[3].is_lost = true;
+        };
+        assert_eq!(plan_during_transfer(lose), "abc");
     }
 
     fn set_zones(view: &mut ClusterView, zones: &str) {

@@ -70,7 +70,9 @@ pub fn check_stoppable(view: &ClusterView, name: &str) -> Result<(), QuorumRisk>
         };
         let others = voters.iter().filter(|voter| voter.node != name && voter.is_in_sync);
         let nodes = others.filter_map(|voter| view.node(&voter.node));
-        let is_healthy = |node: &NodeView| !has_fault(node) && !node.has_very_slow_disk;
+        let is_healthy = |node: &NodeView| {
+            !has_fault(node) && !node.has_very_slow_disk && node.catch_up_of(shard).is_none()
+        };
         let remaining = nodes.filter(|node| stays(node) && is_healthy(node)).count();
 
         let is_voter = voters.iter().any(|voter| voter.node == name);
@@ -113,9 +115,11 @@ fn first_lagging_shard(view: &ClusterView, node: &NodeView) -> Option<u16> {
 
     for (shard, voters) in voters_by_shard(view) {
         // Also check the node's own report of a data shard, because the leader notices only after
-        // a lease that a replica has lost its data. Such a replica is missing or knows no members.
-        let has_lost_data =
+        // a lease that a replica has lost its data. Such a replica is missing, knows no members, or
+        // is fetching records.
+        let is_empty =
             shard != 0 && node.replica_of(shard).is_none_or(|replica| replica.members.is_empty());
+        let has_lost_data = is_empty || node.catch_up_of(shard).is_some();
         let mut own_voters = voters.iter().filter(|voter| voter.node == node.name);
         if own_voters.any(|voter| has_lost_data || !voter.is_in_sync) {
             return Some(shard);
@@ -167,6 +171,7 @@ impl Isolation {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catch_up::CatchUp;
     use crate::shard_view::{ReplicaReport, ShardView};
 
     fn voters(names: &str) -> Vec<ShardMember> {
@@ -247,6 +252,16 @@ mod tests {
         // The new replica of "a" has caught up, but the former one still has the vote.
         view.members[0].is_in_sync = false;
         assert!(check_replicas(&view, "a").is_err_and(|reason| reason.contains("shard 0")));
+    }
+
+    #[test]
+    fn new_disk_that_fetches_records_does_not_count_while_the_leader_trusts_the_old_one() {
+        let mut view = cluster();
+        let catch_up = CatchUp { remaining_bytes: 1, remaining_ms: None, blocks_shard: false };
+        view.nodes[2].replicas[0].catch_up = Some(catch_up);
+        assert!(check_replicas(&view, "c").is_err_and(|reason| reason.contains("shard 1")));
+        let risk = QuorumRisk::NoMajority { shard: 1, voters: 3, remaining: 1 };
+        assert_eq!(check_stoppable(&view, "d"), Err(risk));
     }
 
     #[test]

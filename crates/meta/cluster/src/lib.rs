@@ -20,6 +20,7 @@
 //! runtime       tasks, timers and random numbers, from tokio or from a simulation
 //! clocks        compares the system clock with those of the other nodes
 //! registry      the last report of each node
+//! catch_up      the progress of a replica that fetches missing records
 //! health        readiness, safe stops and the connectivity of leaders (ADR 117)
 //! zones         chooses the number of voters, and spreads them over zones
 //! table         the durable list of data shards
@@ -34,6 +35,7 @@
 
 mod balance;
 mod balancer;
+mod catch_up;
 mod clocks;
 mod dialer;
 mod discovery;
@@ -67,6 +69,7 @@ mod view;
 mod zones;
 
 pub use balance::DATA_SHARDS_MAX;
+pub use catch_up::CatchUp;
 pub use clocks::SystemClocks;
 pub use consensus::{Leadership, Timing};
 pub use dialer::OtherClusterDialer;

@@ -294,6 +294,7 @@ mod tests {
                 silence: None,
                 is_in_sync,
                 is_full: false,
+                catch_up: None,
             };
         ShardStatus { members: members.iter().map(member).collect(), ..ShardStatus::default() }
     }

@@ -176,16 +176,36 @@ pub(crate) struct LossTimer {
     delay: Option<Duration>,
     /// The last epoch of this node, and its start.
     epoch: Option<(u64, Instant)>,
-    /// The voters that are not in sync, by shard and node.
-    stuck: BTreeMap<(u16, String), StuckVoter>,
+    /// The replicas that are not in sync, by shard and node.
+    stuck: BTreeMap<(u16, String), StuckReplica>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct StuckVoter {
-    /// The number of entries that it has.
-    entries: u64,
+struct StuckReplica {
+    progress: Progress,
+    /// The time of its last advance.
     since: Instant,
     is_lost: bool,
+}
+
+/// The measure of how far a replica that is not in sync has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    /// It has all records of this number of entries.
+    Entries(u64),
+    /// It lacks this many bytes of records. Its entries say nothing then: it gets none on an idle
+    /// shard, and follows a busy one even if it can never fetch the records.
+    MissingBytes(u64),
+}
+
+impl Progress {
+    fn has_advanced_from(self, before: Self) -> bool {
+        match (before, self) {
+            // A further snapshot adds missing records, which is no advance.
+            (Self::MissingBytes(before), Self::MissingBytes(now)) => now < before,
+            (Self::Entries(_), _) | (_, Self::Entries(_)) => self != before,
+        }
+    }
 }
 
 impl LossTimer {
@@ -209,7 +229,7 @@ impl LossTimer {
         }
     }
 
-    /// Sets `is_lost` for the voters that are not in sync and have received no entry for
+    /// Sets `is_lost` for the replicas that are not in sync and have made no progress for
     /// `self.delay`, so that spare nodes replace them. `self.stuck` carries their timers from one
     /// call to the next. Call [`Self::mark`] first, because it records whether this node leads.
     pub(crate) fn mark_replicas(&mut self, view: &mut ClusterView, now: Instant) {
@@ -230,22 +250,22 @@ impl LossTimer {
         let nodes = &view.nodes;
         for shard in view.shards.iter_mut().filter(|shard| shard.leader.is_some()) {
             let ShardView { id, commit_index, members, .. } = shard;
-            self.mark_voters(*id, *commit_index, members, nodes, &stuck_before, now);
+            self.mark_members(*id, *commit_index, members, nodes, &stuck_before, now);
         }
         if view.leader.is_some() {
-            self.mark_voters(0, view.commit_index, &mut view.members, nodes, &stuck_before, now);
+            self.mark_members(0, view.commit_index, &mut view.members, nodes, &stuck_before, now);
         }
     }
 
-    /// Starts or continues a timer for each voter of one shard that is not in sync, and sets
+    /// Starts or continues a timer for each replica of one shard that is not in sync, and sets
     /// `is_lost` for those whose timers have expired. `stuck_before` has the running timers.
-    fn mark_voters(
+    fn mark_members(
         &mut self,
         shard: u16,
         commit_index: u64,
         members: &mut [ShardMember],
         nodes: &[NodeView],
-        stuck_before: &BTreeMap<(u16, String), StuckVoter>,
+        stuck_before: &BTreeMap<(u16, String), StuckReplica>,
         now: Instant,
     ) {
         // Without a delay, replicas are never replaced.
@@ -253,24 +273,28 @@ impl LossTimer {
         let learners = members.iter().filter(|member| !member.is_voter);
         let learners: Vec<_> = learners.map(|member| member.node.clone()).collect();
 
-        for voter in members.iter_mut().filter(|member| member.is_voter && !member.is_in_sync) {
-            let Some(node) = nodes.iter().find(|node| node.name == voter.node) else { continue };
-            if is_being_replaced(node, shard, &learners) {
+        for replica in members.iter_mut().filter(|member| !member.is_in_sync) {
+            let Some(node) = nodes.iter().find(|node| node.name == replica.node) else { continue };
+            // The planner gives up any other learner as soon as it fails.
+            let is_timed = replica.is_voter || node.catch_up_of(shard).is_some();
+            if !is_timed || is_healthy_learner(node, shard, &learners) {
                 continue;
             }
 
-            // The timer restarts whenever the number of the voter's entries changes.
             let key = (shard, node.name.clone());
-            let entries = committed_entries_of(voter, commit_index);
+            let progress = match node.catch_up_of(shard) {
+                Some(catch_up) => Progress::MissingBytes(catch_up.remaining_bytes),
+                None => Progress::Entries(committed_entries_of(replica, commit_index)),
+            };
             let timer = match stuck_before.get(&key) {
-                Some(running) if running.entries == entries => *running,
-                Some(_) | None => StuckVoter { entries, since: now, is_lost: false },
+                Some(running) if !progress.has_advanced_from(running.progress) => *running,
+                Some(_) | None => StuckReplica { progress, since: now, is_lost: false },
             };
             let was_lost = timer.is_lost;
-            voter.is_lost = now - timer.since >= lost_after;
-            self.stuck.insert(key, StuckVoter { is_lost: voter.is_lost, ..timer });
+            replica.is_lost = now - timer.since >= lost_after;
+            self.stuck.insert(key, StuckReplica { progress, is_lost: replica.is_lost, ..timer });
 
-            if voter.is_lost && !was_lost && node.is_online {
+            if replica.is_lost && !was_lost && node.is_online {
                 tracing::warn!(
                     shard,
                     node = node.name,
@@ -288,9 +312,9 @@ fn committed_entries_of(member: &ShardMember, commit_index: u64) -> u64 {
     member.lag.map_or(0, |lag| (commit_index + 1).saturating_sub(lag))
 }
 
-/// Returns whether the node of a voter is healthy and also a learner. It has then lost its disk,
-/// and its new replica is already copying the shard to replace the voter.
-fn is_being_replaced(node: &NodeView, shard: u16, learners: &[String]) -> bool {
+/// Returns whether a node is a healthy learner, which reports a fault once it makes no progress. If
+/// it is also a voter, it has lost its disk, and its new replica is about to replace the voter.
+fn is_healthy_learner(node: &NodeView, shard: u16, learners: &[String]) -> bool {
     let fault = match shard {
         0 => node.fault.as_ref(),
         _ => node.replica_of(shard).and_then(|replica| replica.fault.as_ref()),
@@ -369,6 +393,7 @@ fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::catch_up::CatchUp;
     use crate::shard_view::ShardMember;
 
     fn report(name: &str, address: &str) -> Report {
@@ -441,6 +466,64 @@ mod tests {
         // The node copies the shard to a new disk.
         view.members.push(ShardMember { is_voter: false, ..voter });
         assert!(!is_lost(&mut view, 121, 8) && !is_lost(&mut view, 900, 8));
+    }
+
+    /// Takes the seconds, the commit index and the missing bytes of each round, in which a voter of
+    /// a data shard has all entries. Returns whether it is lost in each, with a delay of a minute.
+    fn losses_of_incomplete_voter<const N: usize>(rounds: [(u64, u64, u64); N]) -> [bool; N] {
+        let start = Instant::now();
+        let mut timer = LossTimer::new(Some(Duration::from_secs(60)));
+        rounds.map(|(seconds, commit_index, remaining_bytes)| {
+            let catch_up = Some(CatchUp { remaining_bytes, ..CatchUp::default() });
+            let replicas = vec![ReplicaReport { shard: 1, catch_up, ..<_>::default() }];
+            let node = NodeView { replicas, ..report("a", "one:1").node };
+            let voter = ShardMember {
+                node: "a".to_owned(),
+                is_voter: true,
+                lag: Some(0),
+                ..<_>::default()
+            };
+            let leader = Some("b".to_owned());
+            let shard =
+                ShardView { id: 1, leader, commit_index, members: vec![voter], ..<_>::default() };
+            let mut view = ClusterView { nodes: vec![node], shards: vec![shard], ..<_>::default() };
+
+            let now = start + Duration::from_secs(seconds);
+            timer.mark(&mut view.nodes, Some(1), now);
+            timer.mark_replicas(&mut view, now);
+            view.shards[0].members[0].is_lost
+        })
+    }
+
+    #[test]
+    fn voter_that_fetches_records_on_an_idle_shard_is_not_lost() {
+        let rounds = [(0, 7, 900), (3_600, 7, 800), (3_601, 7, 5_000), (7_200, 7, 4_000)];
+        assert_eq!(losses_of_incomplete_voter(rounds), [false; 4]);
+    }
+
+    #[test]
+    fn voter_that_fetches_no_records_on_a_busy_shard_is_lost() {
+        let rounds = [(0, 100, 900), (30, 200, 900), (59, 300, 950), (60, 400, 950)];
+        assert_eq!(losses_of_incomplete_voter(rounds), [false, false, false, true]);
+    }
+
+    #[test]
+    fn learner_that_fails_to_fetch_records_is_lost_after_the_delay() {
+        let start = Instant::now();
+        let mut timer = LossTimer::new(Some(Duration::from_secs(60)));
+        let fault = Some("it makes no progress".to_owned());
+        let node =
+            NodeView { fault, catch_up: Some(CatchUp::default()), ..report("a", "one:1").node };
+        let members = vec![ShardMember { node: "a".to_owned(), ..<_>::default() }];
+        let leader = Some("b".to_owned());
+        let mut view = ClusterView { leader, nodes: vec![node], members, ..<_>::default() };
+        let lost = [0, 59, 60].map(|seconds| {
+            let now = start + Duration::from_secs(seconds);
+            timer.mark(&mut view.nodes, Some(1), now);
+            timer.mark_replicas(&mut view, now);
+            view.members[0].is_lost
+        });
+        assert_eq!(lost, [false, false, true]);
     }
 
     #[test]

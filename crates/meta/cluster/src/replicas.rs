@@ -559,6 +559,7 @@ fn candidate_steps(
         // voter is in sync, also wait until they all are, so that no working copy is lost.
         let is_replaced = all_planned_vote && (planned_voters_in_sync || !unplanned.is_in_sync);
         if !unplanned.is_voter || is_replaced {
+            tracing::debug!(shard = plan.id, members = ?status.members, "a replica is not needed");
             steps.push(Step::Remove(unplanned.id));
         }
     }
@@ -688,6 +689,7 @@ mod tests {
                 silence: None,
                 is_in_sync: name != lagging,
                 is_full: false,
+                catch_up: None,
             }
         };
         let members = [(1, "a", "x"), (2, "b", "y"), (3, "c", "z"), (4, "d", "x")].map(member);

@@ -2,6 +2,8 @@
 
 use wire::Wire;
 
+use crate::catch_up::CatchUp;
+
 /// The amount of data and of work on one shard, as its leader's kernel counts it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub struct ShardLoad {
@@ -28,13 +30,13 @@ pub struct ShardMember {
     pub node: String,
     /// `false` while the replica copies the data.
     pub is_voter: bool,
-    /// `true` if the replica follows the leader closely.
+    /// `true` if the replica follows the leader closely, and has all records.
     pub is_in_sync: bool,
     /// The number of committed entries that the replica lacks, or `None` until it has answered the
     /// current leader.
     pub lag: Option<u64>,
-    /// `true` if it votes, and has been stuck for so long that another node takes over. Only the
-    /// leader of shard 0 sets this.
+    /// `true` if it votes or fetches records, and has been stuck for so long that another node takes
+    /// over. Only the leader of shard 0 sets this.
     pub(crate) is_lost: bool,
     /// `true` while its shard changes the voters, so that `is_voter` does not describe the quorum.
     pub(crate) is_changing_voters: bool,
@@ -47,6 +49,8 @@ pub struct ReplicaReport {
     pub shard: u16,
     /// A condition that needs an operator.
     pub fault: Option<String>,
+    /// Present while the replica lacks records.
+    pub catch_up: Option<CatchUp>,
     /// The id of the replica, if it is open.
     pub(crate) id: Option<u64>,
     /// `true` if the replica has data that belongs to no cluster.

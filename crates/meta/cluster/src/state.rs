@@ -13,6 +13,7 @@ use consensus::{Leadership, Member, MemberStatus, Shard, ShardStatus, Timing};
 use storage::replica::{Replica, ReplicaHealth};
 use tokio::sync::{Notify, watch};
 
+use crate::catch_up::CatchUp;
 use crate::dialer::Dialer;
 use crate::message::{Purpose, Report, Service};
 use crate::peer::Peer;
@@ -41,7 +42,7 @@ pub(crate) struct LocalReplica {
 
 impl LocalReplica {
     /// Describes this replica of the data shard `id` for the node's report.
-    fn report(&self, id: u16) -> ReplicaReport {
+    fn report(&self, id: u16, timing: Timing) -> ReplicaReport {
         let mut report =
             ReplicaReport { shard: id, fault: self.fault.clone(), ..ReplicaReport::default() };
         let Some((shard, replica)) = &self.open else { return report };
@@ -49,6 +50,7 @@ impl LocalReplica {
         let status = shard.status();
         let epoch = epoch_with_quorum(&shard.leadership());
         report.members = members_of(&status, epoch.is_some());
+        report.catch_up = CatchUp::of(&status, shard.id(), epoch, timing.lease());
         let is_full = replica.health() == ReplicaHealth::Full;
         let full_disk = is_full.then(|| DISK_FULL.to_owned());
         let failure = status.failure.or(full_disk).or(status.repair);
@@ -227,6 +229,9 @@ impl NodeState {
         let repair = status.as_ref().and_then(|status| status.repair.clone());
         let meta_slowness = status.as_ref().and_then(|status| status.slowness.clone());
         let is_meta_very_slow = status.as_ref().is_some_and(|status| status.has_very_slow_disk);
+        let catch_up = status.as_ref().zip(self.shard.as_ref()).and_then(|(status, shard)| {
+            CatchUp::of(status, shard.id(), self.epoch(), self.timing.lease())
+        });
         let knows_cluster = self.shard.as_ref().is_some_and(|shard| shard.cluster_id().is_some());
         let has_empty_log = status.is_some_and(|status| status.last.is_none());
         let wants_to_join = knows_cluster && has_empty_log;
@@ -238,7 +243,7 @@ impl NodeState {
 
         let is_draining = *self.is_draining.borrow();
         let replicas: Vec<_> =
-            lock(&self.replicas).iter().map(|(id, own)| own.report(*id)).collect();
+            lock(&self.replicas).iter().map(|(id, own)| own.report(*id, self.timing)).collect();
         let has_leader = self.current_view().leader.is_some();
         let unreachable = lock(&self.unreachable).clone();
         let serving = *lock(&self.serving);
@@ -249,6 +254,7 @@ impl NodeState {
             has_very_slow_disk: is_meta_very_slow
                 || replicas.iter().any(|own| own.has_very_slow_disk),
             load: *lock(&self.load),
+            catch_up,
             ..self.own.clone()
         };
         let node =

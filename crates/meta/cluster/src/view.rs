@@ -2,6 +2,7 @@
 
 use wire::Wire;
 
+use crate::catch_up::CatchUp;
 use crate::disk::DiskSpace;
 use crate::shard_view::{ReplicaReport, ShardMember, ShardView};
 
@@ -174,11 +175,13 @@ pub struct NodeView {
     pub serving: ServingState,
     /// `true` if it is being drained.
     pub is_draining: bool,
-    /// `true` if its replica follows the leader closely.
+    /// `true` if its replica follows the leader closely, and has all records.
     pub is_in_sync: bool,
     /// The number of committed entries that its replica lacks, or `None` until that has answered
     /// the current leader.
     pub lag: Option<u64>,
+    /// Present while its replica of shard 0 lacks records.
+    pub catch_up: Option<CatchUp>,
     /// The time since its last report, in milliseconds.
     pub silent_ms: u64,
     /// A condition that needs an operator.
@@ -197,6 +200,11 @@ impl NodeView {
     /// Returns `true` if the node is draining or shutting down, so that no shard may rely on it.
     pub(crate) fn is_going_offline(&self) -> bool {
         self.is_draining || self.serving.is_stopping
+    }
+
+    /// Returns the progress of the node's replica of shard 0 or of a data shard, if it lacks records.
+    pub fn catch_up_of(&self, shard: u16) -> Option<CatchUp> {
+        if shard == 0 { self.catch_up } else { self.replica_of(shard)?.catch_up }
     }
 
     /// Returns the node's replica of a data shard.

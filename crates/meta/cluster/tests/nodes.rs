@@ -306,7 +306,7 @@ async fn replica_reports_a_fault_until_its_disk_has_room_for_the_snapshot() {
     small.set_capacity(Some(small.used_bytes() + (24 << 20)));
     assert_eq!(a.node.execute(Operation::Initialize).await, Ok(()));
     let fault = |view: &ClusterView| view.node("b").and_then(|node| node.fault.clone());
-    a.wait("a fault", |view| fault(view).is_some_and(|it| it.contains("copy of the shard"))).await;
+    a.wait("a fault", |view| fault(view).is_some_and(|it| it.contains("the disk"))).await;
     small.set_capacity(None);
     a.wait_for_voters(&["a", "b"]).await;
     a.wait("no fault", |view| fault(view).is_none()).await;

@@ -160,17 +160,27 @@ impl<C: Runtime> RaftBackend<C> {
         let matched = metrics.replication.as_ref().and_then(|all| *all.get(&id)?);
         let matched = matched.map(|matched| matched.index);
         let answered = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
-        let (silence, is_full) = if id == self.local.id {
-            let is_full = self.local.replica.health() == ReplicaHealth::Full;
-            (metrics.state.is_leader().then_some(Duration::ZERO), is_full)
+        let (silence, report) = if id == self.local.id {
+            (metrics.state.is_leader().then_some(Duration::ZERO), Some(self.local.report()))
         } else {
-            (answered.map(|at| at.elapsed()), lock(&self.local.full_followers).contains(&id))
+            (answered.map(|at| at.elapsed()), lock(&self.local.followers).report(id))
         };
 
+        // A follower's report is recorded before Raft learns of its answer, so it is not older
+        // than `matched`.
         let is_in_sync = silence.is_some_and(|silence| silence < self.local.timing.lease())
-            && matched >= Some(self.local.in_sync_index.load(Ordering::Relaxed));
-        let is_voter = metrics.membership_config.voter_ids().any(|voter| voter == id);
-        MemberStatus { id, member: member.clone(), is_voter, matched, silence, is_in_sync, is_full }
+            && matched >= Some(self.local.in_sync_index.load(Ordering::Relaxed))
+            && report.is_some_and(|report| report.catch_up.is_none());
+        MemberStatus {
+            id,
+            member: member.clone(),
+            is_voter: metrics.membership_config.voter_ids().any(|voter| voter == id),
+            matched,
+            silence,
+            is_in_sync,
+            is_full: report.is_some_and(|report| report.is_full),
+            catch_up: report.and_then(|report| report.catch_up),
+        }
     }
 
     /// Returns the status if this node leads with a quorum.

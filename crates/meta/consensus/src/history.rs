@@ -1,47 +1,39 @@
 //! The entries that replicas have applied, in a form that shows whether they can be in one log.
 
-use storage::replica::{EntryId, Replica};
+use std::sync::Arc;
+
+use storage::replica::{EntryId, Replica, ReplicaState};
 
 use crate::raft_types::{LogId, log_id};
 
 /// The entries that a replica has applied.
 #[derive(Clone, Debug, Default, wire::Wire)]
 pub(crate) struct History {
-    applied: Option<Position>,
+    applied: Option<EntryId>,
     /// The first entry of each of the most recent leaders, oldest first.
-    leaders: Vec<Position>,
-}
-
-/// An entry, as term, leader and index.
-#[derive(Clone, Copy, Debug, wire::Wire)]
-struct Position(u64, u64, u64);
-
-impl Position {
-    fn new(id: &EntryId) -> Self {
-        Self(id.term, id.leader, id.index)
-    }
-
-    fn log_id(&self) -> LogId {
-        log_id(EntryId { term: self.0, leader: self.1, index: self.2 })
-    }
+    leaders: Arc<[EntryId]>,
 }
 
 impl History {
     pub(crate) fn of(replica: &dyn Replica) -> Self {
-        let state = replica.state();
-        Self {
-            applied: state.applied.as_ref().map(Position::new),
-            leaders: state.leaders.iter().map(Position::new).collect(),
-        }
+        let ReplicaState { applied, leaders, .. } = replica.state();
+        Self { applied, leaders }
     }
 
     pub(crate) fn last(&self) -> Option<LogId> {
-        self.applied.as_ref().map(Position::log_id)
+        self.applied.map(log_id)
     }
 
     /// Returns the first entry of each of the most recent leaders, newest first.
     pub(crate) fn leaders(&self) -> impl Iterator<Item = LogId> {
-        self.leaders.iter().rev().map(Position::log_id)
+        self.leaders.iter().rev().copied().map(log_id)
+    }
+
+    /// Returns `true` if an entry is known to be one of the applied ones.
+    pub(crate) fn contains(&self, id: LogId) -> bool {
+        let first = self.leaders().find(|first| first.index <= id.index);
+        self.applied.is_some_and(|applied| id.index <= applied.index)
+            && first.is_some_and(|first| first.leader_id == id.leader_id)
     }
 
     /// Returns `true` if no log can contain both the applied entries and this one.
@@ -88,7 +80,7 @@ mod tests {
 
     /// Takes the term and the index of the first entry of each leader, and the applied index.
     fn history(firsts: &[(u64, u64)], applied: u64) -> History {
-        let id = |term, index| Position(term, 1, index);
+        let id = |term, index| EntryId { term, leader: 1, index };
         History {
             applied: firsts.last().map(|(term, _)| id(*term, applied)),
             leaders: firsts.iter().map(|(term, index)| id(*term, *index)).collect(),
@@ -101,6 +93,14 @@ mod tests {
         for prefix in [history(&[], 0), history(&[(1, 0)], 49), history(&[(2, 60)], 70)] {
             assert!(!whole.diverges_from(&prefix) && !prefix.diverges_from(&whole));
         }
+    }
+
+    #[test]
+    fn history_contains_only_the_applied_entries_whose_leader_it_knows() {
+        let known = history(&[(2, 50), (3, 80)], 100);
+        let contains = |(term, index)| known.contains(log_id(EntryId { term, leader: 1, index }));
+        let entries = [(2, 79), (3, 100), (2, 80), (3, 101), (1, 49)];
+        assert_eq!(entries.map(contains), [true, true, false, false, false]);
     }
 
     #[test]

@@ -32,6 +32,8 @@ pub(crate) async fn run<C: Runtime>(backend: &RaftBackend<C>) -> String {
             return failure;
         }
 
+        lock(&local.catch_up).sample(local.replica.completeness());
+
         // A replica is in sync if it has the entries that were committed in the previous round.
         local.in_sync_index.store(progress.committed, Ordering::Relaxed);
         progress.committed = status.committed.unwrap_or(0);
@@ -70,7 +72,10 @@ async fn run_leader_round<C: Runtime>(
     // Tell the storage whether full disks leave too few responding voters for a quorum.
     let quorum_has_space = quorum_has_space(local, status);
     let is_any_full = voters(status).any(|voter| voter.is_full);
-    local.replica.set_quorum_full(is_any_full && !quorum_has_space);
+    let is_quorum_full = is_any_full && !quorum_has_space;
+    local.replica.set_quorum_full(is_quorum_full);
+    lock(&local.followers).is_quorum_full = is_quorum_full;
+    purge_for_full_followers(backend, status).await;
 
     // Skip the rest while another change of the members, such as an operator's, is in progress.
     let Ok(_changing) = backend.changing.try_lock() else { return };
@@ -81,7 +86,9 @@ async fn run_leader_round<C: Runtime>(
     let successor_sync = successor.and_then(|voter| lock(&local.slowness).sync_time_of(voter.id));
     let has_faster_disk = successor_sync.is_none_or(|time| time < local.timing.lease());
 
-    let handover_reason = if is_disk_stalled && has_faster_disk {
+    let handover_reason = if leader.catch_up.is_some() {
+        Some("this node has not received all records yet")
+    } else if is_disk_stalled && has_faster_disk {
         Some("the disk of this node does not respond")
     } else if leader.is_full && quorum_has_space {
         Some("the disk of this node is full")
@@ -114,11 +121,26 @@ fn quorum_has_space(local: &Local, status: &ShardStatus) -> bool {
 }
 
 /// Selects another voter that is in sync and has free disk space. It prefers a node with the engine
-/// role, and then the one that has replicated the most.
+/// role, and then the one that has replicated the most. A full voter is still a better leader than
+/// one that lacks records.
 fn best_successor<'a>(status: &'a ShardStatus, leader: &MemberStatus) -> Option<&'a MemberStatus> {
     voters(status)
-        .filter(|voter| voter.id != leader.id && voter.is_in_sync && !voter.is_full)
-        .max_by_key(|voter| (voter.member.is_engine, voter.matched))
+        .filter(|voter| voter.id != leader.id && voter.is_in_sync)
+        .filter(|voter| !voter.is_full || leader.catch_up.is_some())
+        .max_by_key(|voter| (!voter.is_full, voter.member.is_engine, voter.matched))
+}
+
+/// Purges the next entry of the full followers that are due for a snapshot, so that Raft sends one.
+async fn purge_for_full_followers<C: Runtime>(backend: &RaftBackend<C>, status: &ShardStatus) {
+    let is_member = |id| status.member(id).is_some();
+    let leader_bytes = || backend.local.replica.stats().disk_bytes;
+    let needed = lock(&backend.local.followers).end_round(is_member, leader_bytes);
+    // Only applied entries can be purged.
+    if let Some(index) = needed.min(status.applied)
+        && let Err(error) = backend.purge(index).await
+    {
+        tracing::debug!(%error, index, "failed to purge the log for a full follower");
+    }
 }
 
 /// Records the first log index that a member lacks or that `Shard::retain_from` has reserved.

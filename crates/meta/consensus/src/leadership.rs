@@ -171,6 +171,13 @@ pub(crate) async fn run<C: Runtime>(
             continue;
         }
 
+        // An incomplete leader only replicates. The others can then send it their records, or take
+        // over as soon as they are in sync (ADR 168).
+        if local.awaits_records() {
+            C::sleep(local.timing.retry()).await;
+            continue;
+        }
+
         let epoch_entry = match raft.client_write(Proposal::Epoch).await {
             Ok(response) => response.log_id,
             Err(error) => {

@@ -11,12 +11,14 @@
 //! backend        status and membership changes, for any runtime
 //! leadership     epochs, proposals and quorum confirmations
 //! network        outgoing calls; server answers them
-//! repair         fetches damaged records from other replicas
+//! repair         fetches damaged and missing records from other replicas
 //! rollback       detects replicas that have forgotten committed entries
 //! downtime       the time since the last group, as a majority has measured it
 //! client         one pipelined connection
 //! log_store      openraft's log on the replica; state_machine applies it
 //! local          the replica, and the node's id and vote
+//! followers      the reports of the followers, and the treatment of full ones
+//! catch_up       the progress of this replica with its missing records
 //! message        the frames between replicas
 //! history        the applied entries of a replica, for comparisons
 //! raft_types     openraft's type configuration
@@ -26,9 +28,11 @@
 
 mod backend;
 mod batching;
+mod catch_up;
 mod client;
 mod downtime;
 mod error;
+mod followers;
 mod history;
 mod housekeeping;
 mod latency;
@@ -59,7 +63,7 @@ pub use leadership::Leadership;
 pub use local::call;
 pub use message::fuzz_frame;
 pub use shard::{Shard, ShardOptions};
-pub use status::{MemberStatus, ShardStatus};
+pub use status::{CatchUpProgress, MemberStatus, ShardStatus};
 pub use timing::Timing;
 pub use transport::{
     Channel, Connection, FRAME_BYTES_MAX, FrameReceiver, FrameSender, Member, NodeId, Transport,

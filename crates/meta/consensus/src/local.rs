@@ -6,9 +6,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use storage::replica::{EntryId, Replica, ReplicaCallback};
-use tokio::sync::{mpsc, oneshot, watch};
+use storage::replica::{
+    Completeness, EntryId, Replica, ReplicaCallback, ReplicaHealth, ReplicaState,
+};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
+use crate::catch_up::CatchUp;
+use crate::followers::{Followers, Report};
 use crate::history::PeerHistory;
 use crate::message::{WireVote, decode};
 use crate::raft_types::{LeaderId, LogId};
@@ -67,8 +71,7 @@ pub(crate) struct Local {
     pub(crate) proposals: tokio::sync::Mutex<()>,
     /// The voters, as of the last round of housekeeping in which this replica was the leader.
     pub(crate) voters: Mutex<Vec<NodeId>>,
-    /// The followers whose last answer has reported a full disk.
-    pub(crate) full_followers: Mutex<BTreeSet<NodeId>>,
+    pub(crate) followers: Mutex<Followers>,
     /// The last entry that each follower has acknowledged, if this node has created it as the leader.
     pub(crate) acknowledged: Mutex<BTreeMap<NodeId, LogId>>,
     pub(crate) peers: Mutex<PeerHistory>,
@@ -102,6 +105,11 @@ pub(crate) struct Local {
     pub(crate) import_failure: Mutex<Option<(String, Option<EntryId>)>>,
     /// Held while a snapshot is received.
     pub(crate) importing: tokio::sync::Mutex<()>,
+    /// The last index of the snapshot that waits for its installation, if there is one.
+    pub(crate) installing: watch::Sender<Option<u64>>,
+    /// Wakes the task that fetches the missing records.
+    pub(crate) has_installed: Notify,
+    pub(crate) catch_up: Mutex<CatchUp>,
     /// The reason why the shard has stopped by itself.
     pub(crate) failure: OnceLock<String>,
     pub(crate) is_stopped: watch::Sender<bool>,
@@ -132,7 +140,7 @@ impl Local {
             retained_from: Mutex::default(),
             proposals: tokio::sync::Mutex::new(()),
             voters: Mutex::default(),
-            full_followers: Mutex::default(),
+            followers: Mutex::default(),
             acknowledged: Mutex::default(),
             peers: Mutex::default(),
             has_asked_peers: watch::Sender::new(false),
@@ -153,6 +161,9 @@ impl Local {
             successors: Mutex::default(),
             import_failure: Mutex::default(),
             importing: tokio::sync::Mutex::new(()),
+            installing: watch::Sender::new(None),
+            has_installed: Notify::new(),
+            catch_up: Mutex::default(),
             failure: OnceLock::new(),
             is_stopped: watch::Sender::new(false),
         };
@@ -166,6 +177,31 @@ impl Local {
 
     pub(crate) fn metadata(&self) -> Metadata {
         *lock(&self.metadata)
+    }
+
+    /// Describes this replica for its leader.
+    pub(crate) fn report(&self) -> Report {
+        let ReplicaState { last, applied, .. } = self.replica.state();
+        let catch_up = match self.replica.completeness() {
+            Completeness::Complete => None,
+            Completeness::Missing(bytes) | Completeness::Lost(bytes) => {
+                Some(lock(&self.catch_up).progress(bytes, self.timing.election_timeout))
+            }
+        };
+        Report {
+            is_full: self.replica.health() == ReplicaHealth::Full,
+            last: last.map(|id| id.index),
+            applied: applied.map(|id| id.index),
+            catch_up,
+        }
+    }
+
+    /// Returns `true` while this replica is receiving records that the readers of an epoch would
+    /// miss. It does not wait for those that do not arrive, because only an epoch can delete data or
+    /// add a replica.
+    pub(crate) fn awaits_records(&self) -> bool {
+        matches!(self.replica.completeness(), Completeness::Missing(_))
+            && !lock(&self.catch_up).is_stalled()
     }
 
     /// Returns `true` while this node runs an epoch.

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
-use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
+use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, RecordsReply, RecordsRequest};
 use wire::Wire;
 
+use crate::followers::Report;
 use crate::history::History;
 use crate::raft_types::{
     LeaderId, LogId, Membership, Payload, Proposal, RaftEntry, SnapshotMeta, StoredMembership,
@@ -63,14 +64,6 @@ pub(crate) enum WirePayload {
     Epoch,
     /// The epoch, the sequence number and the content, which is sent in a frame of its own.
     Group(u64, u64, Bytes),
-}
-
-/// The offsets `start..end` of a log.
-#[derive(Clone, Debug, Wire)]
-pub(crate) struct RecordsRequest {
-    pub(crate) log: u64,
-    pub(crate) start: u64,
-    pub(crate) end: u64,
 }
 
 /// A frame from the node that has connected.
@@ -156,9 +149,7 @@ impl Request {
 /// The answer to a [`Request`]. Answers have the order of the requests.
 #[derive(Debug, Wire)]
 pub(crate) enum Response {
-    Appended {
-        is_full: bool,
-    },
+    Appended(Report),
     Conflict,
     HigherVote(WireVote),
     Voted {
@@ -170,17 +161,13 @@ pub(crate) enum Response {
         is_accepted: bool,
     },
     Ready,
-    Installed(WireVote),
+    Installed(WireVote, Report),
     /// `acknowledged` is the last entry that the asker has acknowledged to this replica.
     History {
         history: History,
         acknowledged: Option<WireLogId>,
     },
-    /// `records` is `None` if this replica cannot read any of them.
-    Records {
-        records: Option<Bytes>,
-        applied: Option<u64>,
-    },
+    Records(RecordsReply),
     Witness {
         is_witness: bool,
     },

@@ -15,13 +15,14 @@ use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use openraft::type_config::TypeConfigExt;
 use openraft::{RaftNetworkFactory, RaftNetworkV2};
 
 use crate::client::{Client, Target, within};
 use crate::history::History;
 use crate::local::{Local, call, lock};
 use crate::message::{Request, Response, decode, to_wire};
-use crate::raft_types::{LeaderId, LogId, Runtime, Vote, log_id};
+use crate::raft_types::{LeaderId, LogId, Payload, Proposal, RaftEntry, Runtime, Vote, log_id};
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::transport::{Channel, Connection, Member, NodeId, Transport};
 use crate::{batching, rollback, witness};
@@ -137,22 +138,27 @@ impl LossCheck {
 impl Peer {
     /// Queues an append request at once, and returns the future of the follower's answer. The
     /// future yields the last entry that matches on the follower, or its rejection of the entries.
-    /// It also records whether the follower's disk is full.
+    /// It also records the follower's report.
     fn append<C: Runtime>(
         &self,
-        request: AppendEntriesRequest<C>,
+        mut request: AppendEntriesRequest<C>,
     ) -> impl Future<Output = Result<AppendResult<C>, RPCError<C>>> + Send + use<C> {
         // Record that this replica has the committed entries. Another replica that discards entries
         // may later ask it whether those were committed.
         witness::observe_leader(&self.local, request.vote, request.leader_commit);
 
-        let previous = request.prev_log_id;
-        let last = request.entries.last().map(|entry| entry.log_id);
-        let loss_check = LossCheck::before_append(self, request.vote.leader_id, previous);
-
         // A request has no entries if it is a heartbeat, or if this node could not read them. In
         // the second case it is still sent, but the returned future fails.
+        let previous = request.prev_log_id;
         let is_unreadable = request.entries.is_empty() && self.take_unreadable(previous);
+        // The request is sent without its entries, so that Raft still learns of a conflict.
+        let is_withheld = self.withholds(&request);
+        if is_withheld {
+            request.entries.clear();
+        }
+
+        let last = request.entries.last().map(|entry| entry.log_id);
+        let loss_check = LossCheck::before_append(self, request.vote.leader_id, previous);
 
         let response = self.appends.call(Request::Append {
             vote: request.vote.into(),
@@ -170,15 +176,18 @@ impl Peer {
                 return Err(unreachable(io::Error::other("the next entries are unreadable")));
             }
             match response.await.map_err(unreachable)? {
-                Response::Appended { is_full } => {
+                Response::Appended(report) => {
+                    lock(&local.followers).record(id, report);
+                    if is_withheld {
+                        lock(&local.followers).on_withheld(id);
+                        // Raft reads the entries again for each attempt.
+                        C::sleep(local.timing.heartbeat).await;
+                        return Err(unreachable(io::Error::other("the disk is full")));
+                    }
+
                     loss_check.on_appended(&local, last);
                     if let Some(last) = last {
                         is_late.store(has_quorum_without(&local, id, last), Ordering::Relaxed);
-                    }
-                    if is_full {
-                        lock(&local.full_followers).insert(id);
-                    } else {
-                        lock(&local.full_followers).remove(&id);
                     }
                     let last_matching = last.or(previous);
                     Ok(Ok(last_matching))
@@ -193,14 +202,27 @@ impl Peer {
                 other @ (Response::Voted { .. }
                 | Response::Transferred { .. }
                 | Response::History { .. }
-                | Response::Records { .. }
+                | Response::Records(_)
                 | Response::Witness { .. }
                 | Response::Elapsed { .. }
                 | Response::Latency(_)
                 | Response::Ready
-                | Response::Installed(_)) => Err(unreachable(other.unexpected())),
+                | Response::Installed(..)) => Err(unreachable(other.unexpected())),
             }
         }
+    }
+
+    /// Returns `true` if a request has data that the follower's full disk must not get.
+    #[inline]
+    fn withholds<C: Runtime>(&self, request: &AppendEntriesRequest<C>) -> bool {
+        let Some(first) = request.entries.first() else { return false };
+        let lag = request.leader_commit.map_or(0, |id| id.index.saturating_sub(first.log_id.index));
+        let adds_data = |entry: &RaftEntry| {
+            let Payload::Normal(Proposal::Group(group)) = &entry.payload else { return false };
+            self.local.replica.adds_data(group)
+        };
+        let takes_data = lock(&self.local.followers).takes_data(self.target.id, lag);
+        !takes_data && request.entries.iter().any(adds_data)
     }
 
     /// Returns whether an empty request is empty only because the log store could not read the
@@ -282,7 +304,10 @@ impl Peer {
             self.local.snapshots_sent.fetch_add(1, Ordering::Relaxed);
         }
 
-        let (Response::Installed(vote) | Response::HigherVote(vote)) = response else {
+        if let Response::Installed(_, report) = response {
+            lock(&self.local.followers).record(self.target.id, report);
+        }
+        let (Response::Installed(vote, _) | Response::HigherVote(vote)) = response else {
             return Err(response.unexpected());
         };
         Ok(vote.into())

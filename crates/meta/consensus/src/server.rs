@@ -9,13 +9,13 @@ use futures_util::{FutureExt, StreamExt, stream};
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, AppendError, TransferLeaderRequest, VoteRequest};
 use openraft::type_config::TypeConfigExt;
-use storage::replica::ReplicaHealth;
 
 use crate::client::within;
+use crate::history::History;
 use crate::local::{Local, call, lock};
 use crate::message::{Request, Response, from_wire, snapshot_meta};
 use crate::network::{CHUNK_TIMEOUT, PIPELINE_DEPTH};
-use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id};
+use crate::raft_types::{Runtime, SnapshotMeta, Vote, entry_id, log_id};
 use crate::state_machine::{Raft, Snapshot, SnapshotData};
 use crate::transport::{Connection, Transport};
 use crate::witness::{self, Tail};
@@ -41,11 +41,12 @@ pub(crate) async fn serve<C: Runtime>(
         let discarded_tail = Tail::replaced_in(local, &history);
         let discard_check =
             discarded_tail.map(|tail| witness::check_discard::<C>(local, transport, tail));
-        let response = receive_snapshot(raft, local, &mut connection, vote.into(), meta).await;
+        let response =
+            receive_snapshot(raft, local, &mut connection, vote.into(), meta, &history).await;
         let response = response.inspect_err(|error| {
             tracing::warn!(%error, "failed to receive a snapshot; the leader will send it again");
         })?;
-        if let (Some(discard_check), Response::Installed(_)) = (discard_check, &response) {
+        if let (Some(discard_check), Response::Installed(..)) = (discard_check, &response) {
             drop(C::spawn(discard_check));
         }
         return connection.sender.send(wire::encode(&response)).await;
@@ -122,9 +123,9 @@ fn answer<'a, C: Runtime>(
                 Ok(Response::Transferred { is_accepted: result.is_ok() })
             }
             // The next five requests are not part of Raft. They serve to detect forgotten entries,
-            // repair damaged records, check discarded entries, and measure downtime and latency.
+            // fetch records, check discarded entries, and measure downtime and latency.
             Request::History { asker } => Ok(rollback::answer(local, asker)),
-            Request::Records(request) => Ok(repair::answer(local, request).await),
+            Request::Records(request) => repair::answer(local, request).await,
             Request::Witness { history, start, last } => {
                 let tail = Tail { start, last: last.into() };
                 Ok(Response::Witness { is_witness: witness::is_witness(local, &history, tail) })
@@ -161,7 +162,7 @@ async fn append<C: Runtime>(
         Ok(_) => {
             witness::observe_leader(local, leader, committed);
             local.needed_from.store(needed_from, Ordering::Relaxed);
-            Ok(Response::Appended { is_full: local.replica.health() == ReplicaHealth::Full })
+            Ok(Response::Appended(local.report()))
         }
         Err(AppendError::Conflict { .. }) => Ok(Response::Conflict),
         Err(AppendError::HigherVote(vote)) => Ok(Response::HigherVote(vote.into())),
@@ -173,7 +174,7 @@ pub(crate) fn describe_import(local: &Local) -> Option<String> {
     let (error, applied) = lock(&local.import_failure).clone()?;
     (local.replica.state().applied == applied).then(|| {
         format!(
-            "the replica has failed to store a copy of the shard ({error}), and the leader sends it \
+            "the replica has failed to store the state of the shard ({error}), and the leader sends it \
              again; check that the disk has room for it"
         )
     })
@@ -187,6 +188,7 @@ async fn receive_snapshot<C: Runtime>(
     connection: &mut Connection,
     vote: Vote,
     meta: SnapshotMeta,
+    history: &History,
 ) -> io::Result<Response> {
     let _importing = local.importing.lock().await;
     let own_vote = raft.metrics().borrow_watched().vote;
@@ -207,10 +209,46 @@ async fn receive_snapshot<C: Runtime>(
         })?;
     }
 
+    commit_own_entries(raft, local, vote, history).await?;
     let index = meta.last_log_id.map(|id| id.index);
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(sink) };
-    let response = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
+    local.installing.send_replace(index);
+    let response = raft.install_full_snapshot(vote, snapshot).await;
+    local.installing.send_replace(None);
+    let response = response.map_err(io::Error::other)?;
+
     local.snapshots_received.fetch_add(1, Ordering::Relaxed);
-    tracing::info!(index, "received a snapshot");
-    Ok(Response::Installed(response.vote.into()))
+    local.has_installed.notify_one();
+    let missing_bytes = local.replica.completeness().missing_bytes();
+    tracing::info!(index, missing_bytes, "received a snapshot");
+    Ok(Response::Installed(response.vote.into(), local.report()))
+}
+
+/// Commits the entries of this replica that the leader has applied, as a heartbeat would.
+///
+/// This replica can be one of the majority that has their records, and a snapshot keeps only those
+/// of applied entries.
+async fn commit_own_entries<C: Runtime>(
+    raft: &Raft<C>,
+    local: &Local,
+    vote: Vote,
+    history: &History,
+) -> io::Result<()> {
+    let unapplied = local.replica.state().applied.map_or(0, |id| id.index + 1)..u64::MAX;
+    let entries = call(|done| local.replica.read(unapplied, usize::MAX, done)).await?;
+    let committed = entries.iter().map(|entry| log_id(entry.id)).rfind(|id| history.contains(*id));
+    if committed.is_none() {
+        return Ok(());
+    }
+
+    let heartbeat = AppendEntriesRequest {
+        vote,
+        prev_log_id: committed,
+        entries: Vec::new(),
+        leader_commit: committed,
+    };
+    // Raft takes the request before the snapshot in any case. Only its answer waits for the disk,
+    // which can be full.
+    let answer = C::timeout(local.timing.lease(), raft.append_entries(heartbeat)).await;
+    answer.map_or(Ok(()), |answer| answer.map(drop).map_err(io::Error::other))
 }

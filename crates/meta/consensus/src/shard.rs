@@ -288,7 +288,7 @@ impl Shard {
     }
 }
 
-/// Compares the history of this replica with those of the others, and fetches damaged records.
+/// Compares the history of this replica with those of the others, and fetches the records that it lacks.
 async fn repair_from_peers<C: Runtime>(backend: Arc<RaftBackend<C>>) {
     let RaftBackend { raft, local, transport, .. } = &*backend;
     let asking = Box::pin(rollback::ask_peers::<C>(local, transport));

@@ -1,7 +1,7 @@
 //! openraft's state machine, on a replica.
 //!
 //! The applied state of a replica is always a valid snapshot. Building one therefore only reports
-//! its position, and the files are selected when a follower needs them.
+//! its position, and the rows are copied when a follower needs them.
 
 use std::io;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::raft_types::{LeaderId, LogId, Membership, Runtime, SnapshotMeta, Stor
 pub(crate) enum SnapshotData {
     /// The applied state of this replica, at the snapshot's position or later.
     Applied,
-    /// A complete copy from the leader.
+    /// The state of the leader.
     Received(Box<dyn SnapshotSink>),
 }
 
@@ -70,7 +70,14 @@ impl<C: Runtime> RaftStateMachine<C> for StateMachine {
         }
 
         if let Some(last) = last {
-            call(|done| self.0.replica.apply(last, done)).await?;
+            // On a full disk, the entries can wait for ever, and Raft would not pass on the snapshot
+            // that frees it. The replica still executes the two in their order.
+            let mut installing = self.0.installing.subscribe();
+            tokio::select! {
+                biased;
+                applied = call(|done| self.0.replica.apply(last, done)) => applied?,
+                _ = installing.wait_for(|snapshot| *snapshot >= Some(last)) => {}
+            }
         }
         responders.into_iter().for_each(|responder| responder.send(()));
         Ok(())

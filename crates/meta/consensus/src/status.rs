@@ -25,7 +25,8 @@ pub struct ShardStatus {
     pub is_changing_voters: bool,
     /// The reason why the replica has stopped, if it has.
     pub failure: Option<String>,
-    /// A fault that the running replica is repairing by itself.
+    /// A fault that the running replica is repairing by itself. Missing records count only while it
+    /// makes no progress with them.
     pub repair: Option<String>,
     /// Describes a disk or links that are much slower than those of the other voters, until this
     /// replica has recovered.
@@ -57,7 +58,8 @@ impl ShardStatus {
     }
 }
 
-/// One member of a shard. Only the leader knows the fields after `is_voter`.
+/// One member of a shard. Only the leader knows the fields after `is_voter`, except that each
+/// replica knows its own `is_full` and `catch_up`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberStatus {
     /// The id of the replica.
@@ -70,8 +72,20 @@ pub struct MemberStatus {
     pub matched: Option<u64>,
     /// The time since the last request that it has answered.
     pub silence: Option<Duration>,
-    /// `true` if it answers, and has the entries that were committed about a second ago.
+    /// `true` if it answers, has the entries that were committed about a second ago, and has all
+    /// live records.
     pub is_in_sync: bool,
     /// `true` if its disk is full.
     pub is_full: bool,
+    /// Present while it fetches the records that it lacks after a snapshot.
+    pub catch_up: Option<CatchUpProgress>,
+}
+
+/// The progress of a replica that lacks records (ADR 168).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
+pub struct CatchUpProgress {
+    /// The size of the missing records before compression. It is not 0.
+    pub remaining_bytes: u64,
+    /// The expected time until the replica has them, or `None` without recent progress.
+    pub remaining_ms: Option<u64>,
 }

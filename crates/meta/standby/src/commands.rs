@@ -73,7 +73,8 @@ impl Status {
 
     /// Returns the node with the newest point that a majority has. No promotion loses more.
     pub fn majority_copy(&self) -> Option<&NodeStatus> {
-        let mut nodes: Vec<_> = self.running().filter(|node| node.stored.is_some()).collect();
+        let mut nodes: Vec<_> = self.running().collect();
+        nodes.retain(|node| node.stored.is_some() && !node.is_incomplete);
         nodes.sort_by_key(|node| node.lag_ms());
         nodes.get(majority(self.nodes.len()) - 1).copied()
     }

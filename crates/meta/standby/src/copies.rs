@@ -12,15 +12,27 @@ use tokio::sync::Mutex;
 use crate::message::Point;
 use crate::options::StandbyOptions;
 use crate::shard_copy::ShardCopy;
+use crate::transfer::TransferProgress;
 
-/// The time for which the entries of a point share the link with snapshots.
+/// The time for which the entries of a point share the link with the transfers of records.
 const SHARED_LINK_TIME: Duration = Duration::from_secs(1);
 
 pub(crate) struct Copies {
     options: Arc<StandbyOptions>,
     shards: BTreeMap<u16, ShardCopy>,
-    /// The downloads of snapshots wait while this is locked.
+    /// The transfers of records wait while this is locked.
     download_pause: Arc<Mutex<()>>,
+}
+
+/// The records that the shards lack.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Shortfall {
+    /// `true` if a replica lacks records of the point that it has applied.
+    pub(crate) is_incomplete: bool,
+    /// The estimated size of the records that remain to be fetched.
+    pub(crate) remaining_bytes: u64,
+    /// The reason why those of some shard do not arrive.
+    pub(crate) fault: Option<String>,
 }
 
 fn in_shard(shard: u16) -> impl FnOnce(io::Error) -> io::Error {
@@ -36,7 +48,8 @@ impl Copies {
     pub(crate) async fn recover(&mut self, stored: &Point) -> io::Result<()> {
         for &(shard, target) in &stored.positions {
             if let Entry::Vacant(entry) = self.shards.entry(shard) {
-                let copy = ShardCopy::open(self.options.clone(), shard).await;
+                let copy =
+                    ShardCopy::open(self.options.clone(), shard, self.download_pause.clone()).await;
                 entry.insert(copy.map_err(in_shard(shard))?).start_apply(target);
             }
         }
@@ -48,17 +61,17 @@ impl Copies {
     pub(crate) async fn stage(&mut self, point: &Point) -> io::Result<bool> {
         for &(shard, _) in &point.positions {
             if let Entry::Vacant(entry) = self.shards.entry(shard) {
-                let copy = ShardCopy::open(self.options.clone(), shard).await;
+                let copy =
+                    ShardCopy::open(self.options.clone(), shard, self.download_pause.clone()).await;
                 entry.insert(copy.map_err(in_shard(shard))?);
             }
         }
 
-        let pause = &self.download_pause;
         let mut pulls = Vec::new();
         for (&shard, copy) in &mut self.shards {
             // Skip a shard that the primary has removed. It is deleted once the point is stored.
             let Some(target) = point.position(shard) else { continue };
-            pulls.push(async move { copy.stage(target, pause).await.map_err(in_shard(shard)) });
+            pulls.push(async move { copy.stage(target).await.map_err(in_shard(shard)) });
         }
 
         // On a slow link the entries come first, because the primary keeps them only up to a limit.
@@ -67,7 +80,7 @@ impl Copies {
             biased;
             results = &mut pulls => results,
             () = self.options.network.sleep(SHARED_LINK_TIME) => {
-                let _paused = pause.lock().await;
+                let _paused = self.download_pause.lock().await;
                 pulls.await
             }
         };
@@ -108,6 +121,28 @@ impl Copies {
             }
         }
         Ok(())
+    }
+
+    /// Like [`Self::await_applied`], but also fails if a shard lacks records.
+    pub(crate) async fn await_usable(&mut self, stored: &Point) -> io::Result<()> {
+        self.await_applied(stored).await?;
+        for (&shard, copy) in &mut self.shards {
+            if stored.position(shard).is_some() {
+                copy.await_complete().await.map_err(in_shard(shard))?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn shortfall(&self) -> Shortfall {
+        let mut shortfall = Shortfall::default();
+        for (shard, copy) in &self.shards {
+            let TransferProgress { remaining_bytes, fault } = copy.progress();
+            shortfall.is_incomplete |= !copy.is_complete();
+            shortfall.remaining_bytes += remaining_bytes;
+            shortfall.fault = shortfall.fault.or(fault.map(|it| format!("shard {shard}: {it}")));
+        }
+        shortfall
     }
 
     /// Ends the downloads and closes the replicas.

@@ -17,7 +17,8 @@
 //! reports       the primary's knowledge of the standby nodes
 //! copies        the replicas of all shards on a standby node
 //! shard_copy    one of these replicas
-//! snapshot      the transfer of a whole shard
+//! transfer      the download of a snapshot, and of the records that a replica lacks
+//! send_slots    the bound on what a node of the primary sends for these downloads
 //! options       the parts that the caller provides to a standby node
 //! frame_file    the files for staged entries and for the state
 //! peer          calls to other nodes
@@ -34,10 +35,10 @@ mod options;
 mod peer;
 mod primary;
 mod reports;
-mod sender;
+mod send_slots;
 mod shard_copy;
-mod snapshot;
 mod standby_node;
+mod transfer;
 
 pub use commands::{State, Status, promote, status};
 pub use consensus::{BoxFuture, Connection, Shard};

@@ -3,28 +3,8 @@
 use std::io;
 
 use bytes::Bytes;
-use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
+use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, RecordsRequest};
 use wire::Wire;
-
-/// An [`EntryId`] that can be sent and stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
-pub(crate) struct Position {
-    pub(crate) term: u64,
-    pub(crate) leader: u64,
-    pub(crate) index: u64,
-}
-
-impl From<EntryId> for Position {
-    fn from(EntryId { term, leader, index }: EntryId) -> Self {
-        Self { term, leader, index }
-    }
-}
-
-impl From<Position> for EntryId {
-    fn from(Position { term, leader, index }: Position) -> Self {
-        Self { term, leader, index }
-    }
-}
 
 /// The primary cluster, as the leader of its shard 0 describes it.
 #[derive(Clone, Debug, Wire)]
@@ -42,7 +22,7 @@ pub struct ClusterInfo {
 }
 
 /// The last entry of each of some shards.
-pub(crate) type Positions = Vec<(u16, Position)>;
+pub(crate) type Positions = Vec<(u16, EntryId)>;
 
 /// A state that a power loss of all nodes of the primary could have left.
 #[derive(Clone, Debug, Wire)]
@@ -52,7 +32,7 @@ pub(crate) struct Point {
 }
 
 impl Point {
-    pub(crate) fn position(&self, shard: u16) -> Option<Position> {
+    pub(crate) fn position(&self, shard: u16) -> Option<EntryId> {
         self.positions.iter().find(|(id, _)| *id == shard).map(|(_, position)| *position)
     }
 
@@ -89,14 +69,13 @@ pub(crate) struct Report {
     pub(crate) lag_ms: Option<i64>,
 }
 
-/// Identifies a snapshot on the node that sends it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Wire)]
-pub(crate) struct SnapshotId {
-    /// The name of the standby node.
-    pub(crate) receiver: String,
-    pub(crate) shard: u16,
-    /// The index of its last entry.
-    pub(crate) index: u64,
+/// The answer to [`Request::Pull`].
+#[derive(Debug, Wire)]
+pub(crate) enum PullReply {
+    /// The entries follow.
+    Entries,
+    /// The node no longer has them.
+    Purged,
 }
 
 /// The tenant and the new log id of each partition whose move is complete (ADR 148).
@@ -143,7 +122,11 @@ pub struct NodeStatus {
     pub(crate) stored: Option<StoredPoint>,
     /// `true` if the last round has stored its point, and the settings have been checked.
     pub(crate) is_current: bool,
-    /// The reason why the last round or the check of the settings has failed.
+    /// `true` if a replica lacks records of the stored point, so that the copy is not usable.
+    pub(crate) is_incomplete: bool,
+    /// The estimated size of the records that the node has yet to fetch.
+    pub remaining_bytes: u64,
+    /// The reason why the last round, a transfer or the check of the settings has failed.
     pub fault: Option<String>,
     /// `true` if the node asks for votes, is about to, or has used them.
     pub(crate) is_promoting: bool,
@@ -204,17 +187,16 @@ pub(crate) enum Request {
     Retain { shard: u16, index: u64 },
     /// Holds back the proposals of a leader until [`Self::Resume`].
     Pause { shard: u16 },
-    /// Is answered with the [`Position`] of the last entry before the pause.
+    /// Is answered with the [`EntryId`] of the last entry before the pause.
     Resume,
-    /// Is answered with `None` and the entries after `after` up to the index `to`. If these are gone,
-    /// the answer is the position of a snapshot.
-    Pull { receiver: String, shard: u16, after: Option<Position>, to: u64 },
-    /// Names the files that the receiver of a snapshot has kept. It precedes the first chunk.
-    OmitFiles(SnapshotId, Vec<String>),
-    /// Is answered with the chunk of a snapshot that has this number, or with `None` after the last.
-    ReadChunk(SnapshotId, usize),
-    /// Ends the transfer of a snapshot.
-    ReleaseSnapshot(SnapshotId),
+    /// Asks for the entries after `after` up to the index `to`. Is answered with a [`PullReply`].
+    Pull { shard: u16, after: EntryId, to: u64 },
+    /// Asks for a snapshot that contains an index. Is answered with its last entry. Each chunk
+    /// follows as an answer in parts, and then `None`.
+    Snapshot { shard: u16, index: u64 },
+    /// Asks for records of the state at `position`. Is answered in parts with a
+    /// [`storage::replica::RecordsReply`], if the node has applied that entry.
+    Records { shard: u16, position: EntryId, records: RecordsRequest },
     /// Makes a node of this cluster stop serving. Is answered with its name once it has.
     Stop { cluster: String },
     /// Fails unless a standby node could found the new cluster.
@@ -244,11 +226,11 @@ pub(crate) fn encode_entry(entry: Entry) -> [Bytes; 2] {
             (EntryKind::Group { epoch, sequence }, content)
         }
     };
-    [wire::encode(&(Position::from(entry.id), kind)), content]
+    [wire::encode(&(entry.id, kind)), content]
 }
 
 pub(crate) fn decode_entry(header: &Bytes, content: Bytes) -> io::Result<Entry> {
-    let (position, kind): (Position, EntryKind) = decode(header)?;
+    let (id, kind): (EntryId, EntryKind) = decode(header)?;
     let payload = match kind {
         EntryKind::Blank => EntryPayload::Blank,
         EntryKind::Membership => EntryPayload::Membership(content),
@@ -257,7 +239,7 @@ pub(crate) fn decode_entry(header: &Bytes, content: Bytes) -> io::Result<Entry> 
             EntryPayload::Group(PlannedGroup { epoch, sequence, content })
         }
     };
-    Ok(Entry { id: position.into(), payload })
+    Ok(Entry { id, payload })
 }
 
 pub(crate) fn decode<T: Wire>(frame: &Bytes) -> io::Result<T> {

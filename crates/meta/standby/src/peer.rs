@@ -5,11 +5,11 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
-use consensus::{BoxFuture, Connection};
+use consensus::{BoxFuture, Connection, FRAME_BYTES_MAX};
 use futures_util::future::join_all;
 use wire::Wire;
 
-use crate::message::{Description, Request, decode};
+use crate::message::{Description, Request, decode, refuse};
 
 /// The time after which a silent node counts as lost.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -19,6 +19,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The interval at which a node shows that it is still working on a request.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The size in bytes of the frames of a large answer. Even a slow link carries one within
+/// [`SILENCE_TIMEOUT`].
+const PART_BYTES: usize = 256 << 10;
 
 /// The connections and the clock of a node.
 pub trait Network: Send + Sync + fmt::Debug {
@@ -74,26 +78,32 @@ impl Peer {
     }
 
     pub(crate) async fn call<T: Wire>(&mut self, request: Request) -> io::Result<T> {
-        self.exchange(vec![wire::encode(&request)]).await?.map_err(io::Error::other)
-    }
-
-    /// Sends encoded requests, and returns [`Self::next_answer`].
-    pub(crate) async fn exchange<T: Wire>(
-        &mut self,
-        requests: Vec<Bytes>,
-    ) -> io::Result<Result<T, String>> {
-        self.send(requests).await?;
+        self.send(vec![wire::encode(&request)]).await?;
         self.next_answer().await
     }
 
-    /// Receives the answer to the oldest open request. The inner error is the node's refusal.
-    pub(crate) async fn next_answer<T: Wire>(&mut self) -> io::Result<Result<T, String>> {
+    /// Receives the answer to the open request. The node's refusal is an error too.
+    async fn next_answer<T: Wire>(&mut self) -> io::Result<T> {
         loop {
             let frame = self.receive().await?;
             if !frame.is_empty() {
-                return decode(&frame);
+                return decode::<Result<T, String>>(&frame)?.map_err(io::Error::other);
             }
         }
+    }
+
+    /// Receives the result of [`Self::answer_in_parts`].
+    pub(crate) async fn next_answer_in_parts<T: Wire>(&mut self) -> io::Result<T> {
+        let length: usize = self.next_answer().await?;
+        if length > FRAME_BYTES_MAX {
+            return refuse("an answer of the other site is too large");
+        }
+
+        let mut encoded = Vec::with_capacity(length);
+        while encoded.len() < length {
+            encoded.extend_from_slice(&self.receive().await?);
+        }
+        decode(&encoded.into())
     }
 
     pub(crate) async fn answer<T: Wire>(&mut self, result: io::Result<T>) -> io::Result<()> {
@@ -101,23 +111,48 @@ impl Peer {
         self.send(vec![frame]).await
     }
 
+    /// Answers with the length of a value that can have any size, and then sends it in several frames.
+    pub(crate) async fn answer_in_parts<T: Wire>(
+        &mut self,
+        result: io::Result<T>,
+    ) -> io::Result<()> {
+        let mut encoded = match result {
+            Ok(value) => wire::encode(&value),
+            Err(error) => return self.answer::<usize>(Err(error)).await,
+        };
+
+        self.answer(Ok(encoded.len())).await?;
+        while !encoded.is_empty() {
+            let part = encoded.split_to(PART_BYTES.min(encoded.len()));
+            self.send(vec![part]).await?;
+        }
+        Ok(())
+    }
+
     /// Answers with the result of work that can take any time. A lost caller does not interrupt it.
     pub(crate) async fn answer_after<T: Wire>(
         &mut self,
         work: impl Future<Output = io::Result<T>>,
     ) -> io::Result<()> {
+        let result = self.keep_alive(work).await?;
+        self.answer(result).await
+    }
+
+    /// Completes work while the caller waits for an answer. It fails afterwards if the caller is lost.
+    pub(crate) async fn keep_alive<T>(&mut self, work: impl Future<Output = T>) -> io::Result<T> {
         let mut work = Box::pin(work);
         let mut sent = Ok(());
         while sent.is_ok() {
             tokio::select! {
                 biased;
-                result = &mut work => return self.answer(result).await,
+                result = &mut work => return Ok(result),
                 () = self.network.sleep(PROGRESS_INTERVAL) => {}
             }
             // An empty frame tells the caller that the work continues.
             sent = self.send(vec![Bytes::new()]).await;
         }
-        work.await.and(sent)
+        let result = work.await;
+        sent.map(|()| result)
     }
 }
 

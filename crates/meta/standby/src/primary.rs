@@ -1,4 +1,5 @@
-//! The part of a node of the primary cluster: it marks points, and sends entries and snapshots.
+//! The part of a node of the primary cluster: it marks points, and sends entries, snapshots
+//! and records.
 //!
 //! A point is one log position of each shard, such that the shards are consistent. The standby
 //! cluster copies the entries from one point to the next.
@@ -12,17 +13,17 @@ use std::{fmt, io};
 use consensus::{BoxFuture, Connection, Leadership, Shard, call};
 use futures_util::future::try_join_all;
 use model::budget::MemoryBudget;
-use storage::replica::{Replica, SnapshotSource};
+use storage::replica::{EntryId, RecordsRequest, Replica, ReplicaState};
 use tokio::sync::{Mutex, oneshot};
 use wire::Wire;
 
 use crate::message::{
-    ClusterInfo, Description, Marked, Point, Position, Promotion, Report, Request, Role,
+    ClusterInfo, Description, Marked, Point, Promotion, PullReply, Report, Request, Role,
     encode_entry, refuse,
 };
 use crate::peer::{Network, Peer, describe_all, within};
 use crate::reports::Reports;
-use crate::snapshot::Exports;
+use crate::send_slots::SendSlots;
 
 /// The shortest time between two points, however many standby nodes ask for one.
 const MARK_INTERVAL: Duration = Duration::from_secs(1);
@@ -99,7 +100,7 @@ pub struct Primary {
     reports: std::sync::Mutex<Reports>,
     /// The time of the point that a majority of the standby nodes has, on the clock of this node.
     complete_until_ms: AtomicI64,
-    exports: Exports,
+    send_slots: SendSlots,
 }
 
 impl fmt::Debug for Primary {
@@ -109,7 +110,7 @@ impl fmt::Debug for Primary {
 }
 
 impl Primary {
-    /// Starts no task. The buffers of snapshots are charged to `budget`.
+    /// Starts no task. The buffers of snapshots and records are charged to `budget`.
     pub fn new(
         node: Arc<dyn PrimaryNode>,
         network: Arc<dyn Network>,
@@ -122,17 +123,12 @@ impl Primary {
             marking: Mutex::default(),
             marks: AtomicU64::default(),
             reports: std::sync::Mutex::default(),
-            exports: Exports::new(budget),
+            send_slots: SendSlots::new(budget),
         }
     }
 
     fn reports(&self) -> MutexGuard<'_, Reports> {
         self.reports.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Releases the snapshots that no standby node will read. It must be called regularly.
-    pub async fn expire_snapshots(&self) {
-        self.exports.expire(self.network.unix_ms(), |shard| self.node.shard(shard).is_some()).await;
     }
 
     /// Returns the number of standby nodes without a usable copy of at most this age. It is 0 unless
@@ -200,26 +196,14 @@ impl Primary {
                 let position = self.pause(shard, peer).await;
                 peer.answer(position).await
             }
-            Request::Pull { receiver, shard, after, to } => match self
-                .begin_pull(shard, after, to)
-                .await
-            {
-                Ok(Pull::Entries(replica, from)) => send_entries(peer, &*replica, from, to).await,
-                Ok(Pull::Snapshot(source)) => {
-                    let added =
-                        self.exports.add(receiver, shard, source, self.network.unix_ms()).await;
-                    peer.answer(added.map(Some)).await
-                }
+            Request::Pull { shard, after, to } => match self.begin_pull(shard, after, to).await {
+                Ok(Some(replica)) => send_entries(peer, &*replica, after.index + 1, to).await,
+                Ok(None) => peer.answer(Ok(PullReply::Purged)).await,
                 Err(error) => peer.answer::<()>(Err(error)).await,
             },
-            Request::OmitFiles(id, kept) => peer.answer_after(self.exports.omit(&id, kept)).await,
-            // The first chunk of a large file takes long, because the whole file is verified first.
-            Request::ReadChunk(id, number) => {
-                peer.answer_after(self.exports.chunk(&id, number, self.network.unix_ms())).await
-            }
-            Request::ReleaseSnapshot(id) => {
-                self.exports.remove(&id).await;
-                peer.answer(Ok(())).await
+            Request::Snapshot { shard, index } => self.send_snapshot(peer, shard, index).await,
+            Request::Records { shard, position, records } => {
+                self.send_records(peer, shard, position, records).await
             }
             Request::Stop { cluster } if self.node.cluster_id().as_ref() == Some(&cluster) => {
                 // The answer has the name only once the node has stopped.
@@ -338,7 +322,7 @@ impl Primary {
     }
 
     /// Holds back the proposals until the next request, and returns the last entry before the pause.
-    async fn pause(&self, id: u16, peer: &mut Peer) -> io::Result<Position> {
+    async fn pause(&self, id: u16, peer: &mut Peer) -> io::Result<EntryId> {
         let (shard, leadership) = self.leading(id)?;
         let pausing = async {
             let _pause = shard.pause_proposals().await;
@@ -352,39 +336,80 @@ impl Primary {
         // Another leader could have replaced that entry, or committed later ones during the pause.
         let (sender, is_confirmed) = oneshot::channel();
         leadership.confirm(Box::new(move |result| sender.send(result).unwrap_or_default()));
-        if is_confirmed.await == Ok(true) { Ok(last.into()) } else { Err(no_leader(id)) }
+        if is_confirmed.await == Ok(true) { Ok(last) } else { Err(no_leader(id)) }
     }
 
-    /// Selects the entries after `after` if the log still has them, and otherwise a snapshot.
-    async fn begin_pull(&self, shard: u16, after: Option<Position>, to: u64) -> io::Result<Pull> {
+    /// Returns the replica if its log still has the entries after `after`.
+    async fn begin_pull(
+        &self,
+        shard: u16,
+        after: EntryId,
+        to: u64,
+    ) -> io::Result<Option<Arc<dyn Replica>>> {
         let replica = self.await_applied(shard, to).await?;
         let state = replica.state();
+        let is_known = check_history(&state, after, to)?;
+        let has_entries = state.purged.is_none_or(|purged| purged.index <= after.index);
+        Ok((is_known && has_entries).then_some(replica))
+    }
 
-        // `leaders` has the first entry of each recent leader, so it shows which one wrote `after`.
-        if let Some(after) = after
-            && let Some(first) = state.leaders.iter().rfind(|first| first.index <= after.index)
-        {
-            let has_same_writer = (first.term, first.leader) == (after.term, after.leader);
-            if after.index > to || !has_same_writer {
-                return refuse(
-                    "the primary site lacks entries that the standby has; promote the standby, or \
-                     start a new copy with `robust-server standby init`",
-                );
-            }
-            if state.purged.is_none_or(|purged| purged.index <= after.index) {
-                return Ok(Pull::Entries(replica, after.index + 1));
+    /// Sends the position and all chunks of a snapshot, which ends with this call.
+    async fn send_snapshot(&self, peer: &mut Peer, shard: u16, index: u64) -> io::Result<()> {
+        let exporting = async {
+            let slot = self.send_slots.acquire_soon(&*self.network).await?;
+            let replica = self.await_applied(shard, index).await?;
+            io::Result::Ok((slot, call(|done| replica.export(done)).await?))
+        };
+        let (_slot, mut source) = match peer.keep_alive(exporting).await? {
+            Ok(export) => export,
+            Err(error) => return peer.answer::<()>(Err(error)).await,
+        };
+        peer.answer(Ok(source.applied().expect("the replica has applied an entry"))).await?;
+
+        loop {
+            let chunk = peer.keep_alive(call(|done| source.next_chunk(done))).await?;
+            let has_more = matches!(chunk, Ok(Some(_)));
+            peer.answer_in_parts(chunk).await?;
+            if !has_more {
+                return Ok(());
             }
         }
+    }
 
-        call(|done| replica.export(done)).await.map(Pull::Snapshot)
+    /// Sends records of the state at `position`, as far as this replica can read them.
+    async fn send_records(
+        &self,
+        peer: &mut Peer,
+        shard: u16,
+        position: EntryId,
+        records: RecordsRequest,
+    ) -> io::Result<()> {
+        let _slot = peer.keep_alive(self.send_slots.acquire()).await?;
+        let exporting = async {
+            let replica = self.await_applied(shard, position.index).await?;
+            check_history(&replica.state(), position, position.index)?;
+            call(|done| replica.export_records(records, done)).await
+        };
+        let reply = peer.keep_alive(exporting).await?;
+        peer.answer_in_parts(reply).await
     }
 }
 
-/// The answer to [`Request::Pull`].
-enum Pull {
-    /// The entries from this index on.
-    Entries(Arc<dyn Replica>, u64),
-    Snapshot(Box<dyn SnapshotSource>),
+/// Fails if an entry of the standby is not among those up to `applied_index` of a replica. Returns
+/// `false` if the entry is older than the history of the replica.
+fn check_history(state: &ReplicaState, id: EntryId, applied_index: u64) -> io::Result<bool> {
+    // `leaders` has the first entry of each recent leader, so it shows which one wrote the entry.
+    let Some(first) = state.leaders.iter().rfind(|first| first.index <= id.index) else {
+        return Ok(false);
+    };
+    let has_same_writer = (first.term, first.leader) == (id.term, id.leader);
+    if id.index > applied_index || !has_same_writer {
+        return refuse(
+            "the primary site lacks entries that the standby has; promote the standby, or start a \
+             new copy with `robust-server standby init`",
+        );
+    }
+    Ok(true)
 }
 
 fn no_leader(shard: u16) -> io::Error {
@@ -410,7 +435,7 @@ async fn send_entries(
     mut from: u64,
     to: u64,
 ) -> io::Result<()> {
-    peer.answer(Ok(None::<Position>)).await?;
+    peer.answer(Ok(PullReply::Entries)).await?;
     while from <= to {
         let entries = call(|done| replica.read(from..to + 1, READ_BYTES, done)).await?;
         from = entries.last().ok_or(io::ErrorKind::NotFound)?.id.index + 1;

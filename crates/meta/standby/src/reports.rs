@@ -61,14 +61,15 @@ impl Reports {
 
 #[cfg(test)]
 mod tests {
+    use storage::replica::EntryId;
+
     use super::*;
-    use crate::message::Position;
 
     /// Records the name, the index and the lag of some of three nodes at the time 100.
     fn reports_of(nodes: &[(&str, u64, i64)]) -> Reports {
         let mut reports = Reports::default();
         for &(name, index, lag_ms) in nodes {
-            let stored = vec![(1, Position { term: 1, leader: 1, index })];
+            let stored = vec![(1, EntryId { term: 1, leader: 1, index })];
             let name = name.to_owned();
             reports.record(Report { name, node_count: 3, stored, lag_ms: Some(lag_ms) }, 100);
         }

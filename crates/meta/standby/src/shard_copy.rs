@@ -6,32 +6,37 @@
 //! ```text
 //!  <shard>.staged   the entries after the stored point, or after a snapshot
 //!  <shard>.sealed   the entries up to the stored point, until they are applied
-//!  <shard>.sender   the node that sends a snapshot, until that is installed
 //! ```
 //!
 //! Separate tasks download a snapshot and apply a point, because both can take hours. The entries
-//! are pulled meanwhile, before the primary purges them.
+//! are pulled meanwhile, before the primary purges them. Another task repairs a replica that is damaged
+//! or lacks records.
 //!
 //! A point is one log position of each shard, such that the shards are consistent.
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use consensus::call;
 use futures_util::FutureExt;
-use storage::replica::{Replica, SnapshotSink};
+use storage::replica::{Completeness, EntryId, Replica};
 use storage_journal::vfs::Vfs;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, oneshot, watch};
 
 use crate::frame_file::{self, FrameFile};
-use crate::message::{Position, Request, SnapshotId, decode_entry, refuse};
+use crate::message::{PullReply, Request, decode_entry, refuse};
 use crate::options::StandbyOptions;
-use crate::peer::{Peer, describe_all};
-use crate::sender::Sender;
-use crate::snapshot::Download;
+use crate::peer::Peer;
+use crate::transfer::{Downloaded, Source, Transfer, TransferProgress};
 
 /// The size in bytes of the entries that are appended with one sync.
 const APPEND_BYTES: usize = 8 << 20;
+
+/// The number and the interval of the checks whether a replica is complete. Its maintenance must first
+/// notice that the applied entries have deleted the records which a snapshot lacked.
+const COMPLETENESS_POLLS: u32 = 50;
+const COMPLETENESS_POLL: Duration = Duration::from_millis(100);
 
 const INCOMPLETE: &str = "a crash has left its copy incomplete, so it must be copied again";
 
@@ -39,23 +44,17 @@ const INCOMPLETE: &str = "a crash has left its copy incomplete, so it must be co
 type Task<T> = oneshot::Receiver<io::Result<T>>;
 
 enum Snapshot {
-    Downloading(Task<Box<dyn SnapshotSink>>),
-    Complete(Box<dyn SnapshotSink>),
+    Downloading(Task<Downloaded>),
+    Complete(Downloaded),
 }
 
 /// The data that follows the stored point.
 #[derive(Default)]
 struct Staged {
     /// A snapshot, which the entries continue.
-    snapshot: Option<(Position, Snapshot)>,
+    snapshot: Option<(EntryId, Snapshot)>,
     /// The file of the entries, and the last of them.
-    entries: Option<(Position, FrameFile)>,
-}
-
-/// A node of the primary that has the shard.
-struct Source {
-    name: String,
-    peer: Peer,
+    entries: Option<(EntryId, FrameFile)>,
 }
 
 pub(crate) struct ShardCopy {
@@ -64,29 +63,49 @@ pub(crate) struct ShardCopy {
     replica: Arc<dyn Replica>,
     staged: Staged,
     /// The position in the stored point, while a task applies it.
-    applying: Option<(Position, Task<()>)>,
+    applying: Option<(EntryId, Task<()>)>,
     /// The source of the last successful pull.
     source: Option<Source>,
-    /// Present from the start of a snapshot until its installation, also across interruptions.
-    sender: Option<Sender>,
-}
-
-fn sender_file(shard: u16) -> String {
-    format!("{shard}.sender")
+    transfer: Transfer,
+    /// A round of requests for the records that the replica lacks. It never runs beside a snapshot.
+    repair: Option<Task<()>>,
 }
 
 impl ShardCopy {
-    pub(crate) async fn open(options: Arc<StandbyOptions>, shard: u16) -> io::Result<Self> {
+    /// Opens the replica. Its transfers request no records while `download_pause` is locked.
+    pub(crate) async fn open(
+        options: Arc<StandbyOptions>,
+        shard: u16,
+        download_pause: Arc<Mutex<()>>,
+    ) -> io::Result<Self> {
         let replica = options.node.open(shard).await?;
+        let transfer = Transfer {
+            network: options.network.clone(),
+            primary: options.primary.clone(),
+            receiver: options.name.clone(),
+            shard,
+            pause: download_pause,
+            progress: watch::Sender::default(),
+        };
         Ok(Self {
-            sender: Sender::load(&*options.files, &sender_file(shard)),
             options,
             shard,
             replica,
             staged: Staged::default(),
             applying: None,
             source: None,
+            transfer,
+            repair: None,
         })
+    }
+
+    pub(crate) fn progress(&self) -> TransferProgress {
+        self.transfer.progress.borrow().clone()
+    }
+
+    /// Returns `true` if the replica has all records of the entries that it has applied.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.replica.completeness() == Completeness::Complete
     }
 
     fn staged_name(&self) -> String {
@@ -112,121 +131,98 @@ impl ShardCopy {
         task
     }
 
-    /// Returns the entry at which a pull continues, or `None` if it needs a snapshot.
-    fn staged_end(&self) -> Option<Position> {
+    /// Returns the entry at which a pull continues, or `None` if the replica is empty.
+    fn staged_end(&self) -> Option<EntryId> {
         if let Some((last_entry, _)) = &self.staged.entries {
             Some(*last_entry)
         } else if let Some((position, _)) = &self.staged.snapshot {
             Some(*position)
-        } else if self.sender.is_some() {
-            // An interrupted snapshot is completed, because its files would otherwise stay forever.
-            None
         } else if let Some((target, _)) = &self.applying {
             Some(*target)
-        } else if self.replica.damage().is_empty() {
-            self.replica.state().last.map(Position::from)
         } else {
-            None
+            self.replica.state().last
         }
     }
 
     /// Pulls the entries up to `target`, or starts to download a snapshot if they are gone. Returns
     /// `true` if the shard is ready to apply `target`.
-    pub(crate) async fn stage(
-        &mut self,
-        target: Position,
-        download_pause: &Arc<Mutex<()>>,
-    ) -> io::Result<bool> {
+    pub(crate) async fn stage(&mut self, target: EntryId) -> io::Result<bool> {
         self.poll_tasks()?;
+        self.continue_repair();
         let mut source = match self.source.take() {
             Some(source) => source,
             None => self.find_source(target).await?,
         };
 
-        let receiver = self.options.name.clone();
-        let after = self.staged_end();
-        let pull = Request::Pull { receiver, shard: self.shard, after, to: target.index };
-        match source.peer.call(pull).await? {
-            // The entries after a snapshot are gone. The next round asks its sender for a newer one.
-            Some(Position { index, .. }) if self.staged.snapshot.is_some() => {
-                self.staged = Staged::default();
-                let id =
-                    SnapshotId { receiver: self.options.name.clone(), shard: self.shard, index };
-                source.peer.call::<()>(Request::ReleaseSnapshot(id)).await?;
+        let shard = self.shard;
+        let reply = match self.staged_end() {
+            Some(after) => {
+                source.peer.call(Request::Pull { shard, after, to: target.index }).await?
+            }
+            None => PullReply::Purged,
+        };
+        match (reply, &self.staged.snapshot) {
+            (PullReply::Entries, _) => self.receive_entries(&mut source.peer, target).await?,
+            // The download continues, so that a newer snapshot needs only the records since this one.
+            // If each purge restarted it, no attempt might get beyond the state.
+            (PullReply::Purged, Some((_, Snapshot::Downloading(_)))) => {}
+            (PullReply::Purged, Some((_, Snapshot::Complete(_))) | None) => {
+                self.start_download(source, target).await?;
                 return Ok(false);
             }
-            Some(position) => self.start_download(&source.name, position, download_pause).await?,
-            None => self.receive_entries(&mut source.peer, target).await?,
         }
         self.source = Some(source);
 
-        let have_tasks_ended = self.poll_tasks()?;
-        Ok(have_tasks_ended && self.staged_end() == Some(target))
+        self.poll_tasks()?;
+        let has_records = match &self.staged.snapshot {
+            Some((_, Snapshot::Downloading(_))) => false,
+            Some((_, Snapshot::Complete(snapshot))) => target.index >= snapshot.earliest_point,
+            None => true,
+        };
+        Ok(has_records && self.applying.is_none() && self.staged_end() == Some(target))
     }
 
-    /// Connects to a node that has an entry. It prefers the sender of an interrupted snapshot, and
-    /// then a follower, which has less work than the leader.
-    async fn find_source(&mut self, target: Position) -> io::Result<Source> {
-        let mut nodes =
-            describe_all(&self.options.network, &self.options.primary, self.shard, target.index)
-                .await?;
-        nodes.retain(|(node, _)| node.has_entry);
-
-        if self.staged.snapshot.is_none()
-            && let Some(sender) = &mut self.sender
-        {
-            if nodes.iter().any(|(node, _)| node.name == sender.name) {
-                sender.missing_since_ms = None;
-                nodes.retain(|(node, _)| node.name == sender.name);
-            } else if sender.note_missing(self.options.network.unix_ms()) {
-                let name = &sender.name;
-                return refuse(format!("its copy waits for node \"{name}\", which has begun it"));
-            }
-        }
-
-        // The first node of the list would otherwise send all shards to all standby nodes.
-        let name_sum: usize = self.options.name.bytes().map(usize::from).sum();
-        let first = (name_sum + usize::from(self.shard)) % nodes.len().max(1);
-        nodes.rotate_left(first);
-
-        match nodes.into_iter().min_by_key(|(node, _)| node.is_leader) {
-            Some((node, peer)) => Ok(Source { name: node.name, peer }),
+    /// Connects to the preferred one of the nodes that have an entry.
+    async fn find_source(&mut self, target: EntryId) -> io::Result<Source> {
+        match self.transfer.sources(target.index).await?.into_iter().next() {
+            Some(source) => Ok(source),
             None => refuse("no node in cluster.other_site has it; list all nodes that store data"),
         }
     }
 
-    /// Takes the results of the tasks that have ended. Returns `true` if none is left.
-    fn poll_tasks(&mut self) -> io::Result<bool> {
-        let applied = self.finish_apply().now_or_never().transpose()?;
-        let downloaded = self.finish_download().now_or_never().transpose()?;
-        Ok(applied.is_some() && downloaded.is_some())
+    /// Takes the results of the tasks that have ended.
+    fn poll_tasks(&mut self) -> io::Result<()> {
+        self.finish_apply().now_or_never().transpose()?;
+        self.finish_download().now_or_never().transpose()?;
+        self.repair.take_if(|task| task.now_or_never().is_some());
+        Ok(())
     }
 
-    async fn start_download(
-        &mut self,
-        sender: &str,
-        position: Position,
-        pause: &Arc<Mutex<()>>,
-    ) -> io::Result<()> {
-        // The installation of an earlier snapshot would remove the files of this one.
-        self.finish_apply().await?;
-
-        let shard = self.shard;
-        if self.sender.as_ref().is_none_or(|earlier| earlier.name != sender) {
-            let StandbyOptions { files, network, .. } = &*self.options;
-            self.sender =
-                Some(Sender::create(&**files, &sender_file(shard), sender, network.unix_ms())?);
+    /// Starts another round of a repair, if the replica needs one and no other task runs.
+    fn continue_repair(&mut self) {
+        if self.repair.is_some() || self.applying.is_some() || self.staged.snapshot.is_some() {
+            return;
         }
 
+        if !self.is_complete() || !self.replica.damage().is_empty() {
+            let repair = self.transfer.clone().repair(self.replica.clone());
+            self.repair = Some(self.spawn(repair.map(Ok)));
+        }
+    }
+
+    /// Asks a node for a snapshot that contains `target`. The download takes over the connection.
+    async fn start_download(&mut self, mut source: Source, target: EntryId) -> io::Result<()> {
+        // The installation of an earlier snapshot would remove the files of this one.
+        self.finish_apply().await?;
+        // A repair would wait for entries that never arrive. It continues after the installation.
+        self.repair = None;
+        // This drops the sink of an earlier snapshot, whose records serve the next one.
         self.staged = Staged::default();
-        let download = Download {
-            options: self.options.clone(),
-            id: SnapshotId { receiver: self.options.name.clone(), shard, index: position.index },
-            sender: sender.to_owned(),
-            pause: pause.clone(),
-        };
-        let task = self.spawn(download.run(self.replica.import()));
-        self.staged.snapshot = Some((position, Snapshot::Downloading(task)));
+
+        let request = Request::Snapshot { shard: self.shard, index: target.index };
+        let position = source.peer.call(request).await?;
+        let download = self.transfer.clone().download(source, position, self.replica.import());
+        self.staged.snapshot = Some((position, Snapshot::Downloading(self.spawn(download))));
         Ok(())
     }
 
@@ -234,8 +230,8 @@ impl ShardCopy {
         let Some((_, snapshot)) = &mut self.staged.snapshot else { return Ok(()) };
         let Snapshot::Downloading(task) = snapshot else { return Ok(()) };
         match result_of(task).await {
-            Ok(sink) => {
-                *snapshot = Snapshot::Complete(sink);
+            Ok(downloaded) => {
+                *snapshot = Snapshot::Complete(downloaded);
                 Ok(())
             }
             Err(error) => {
@@ -247,7 +243,7 @@ impl ShardCopy {
     }
 
     /// Writes the entries up to `target` to the staging file.
-    async fn receive_entries(&mut self, source: &mut Peer, target: Position) -> io::Result<()> {
+    async fn receive_entries(&mut self, source: &mut Peer, target: EntryId) -> io::Result<()> {
         while let Some(end) = self.staged_end().filter(|end| end.index < target.index) {
             let header = source.receive().await?;
             let content = source.receive().await?;
@@ -264,7 +260,7 @@ impl ShardCopy {
             };
             file.write(&header)?;
             file.write(&content)?;
-            self.staged.entries = Some((id.into(), file));
+            self.staged.entries = Some((id, file));
         }
         Ok(())
     }
@@ -279,28 +275,26 @@ impl ShardCopy {
 
     /// Starts to apply the snapshot and the sealed entries, which end at `target`. This can be
     /// repeated after a crash, unless that has lost the snapshot.
-    pub(crate) fn start_apply(&mut self, target: Position) {
+    pub(crate) fn start_apply(&mut self, target: EntryId) {
         let snapshot = self.staged.snapshot.take();
         debug_assert!(!matches!(snapshot, Some((_, Snapshot::Downloading(_)))));
         let replica = self.replica.clone();
         let files = self.options.files.clone();
         let name = self.sealed_name();
-        let sender_file = sender_file(self.shard);
-        if snapshot.is_some() {
-            self.sender = None;
+        // The state of a transfer that has ended or was given up no longer describes this shard.
+        if self.repair.is_none() && self.is_complete() && self.replica.damage().is_empty() {
+            self.transfer.progress.send_replace(TransferProgress::default());
         }
 
         let task = self.spawn(async move {
-            if let Some((_, Snapshot::Complete(sink))) = snapshot {
-                frame_file::remove(&*files, &sender_file)?;
-                files.fsync_dir("")?;
+            if let Some((_, Snapshot::Complete(Downloaded { sink, .. }))) = snapshot {
                 call(|done| sink.install(done)).await?;
             }
             if files.exists(&name)? {
                 append_file(&*replica, &*files, &name, target).await?;
                 files.remove(&name)?;
             }
-            if replica.state().last != Some(target.into()) {
+            if replica.state().last != Some(target) {
                 return refuse(INCOMPLETE);
             }
             apply_and_purge(&*replica, target).await
@@ -320,25 +314,37 @@ impl ShardCopy {
     }
 
     /// Waits for [`Self::start_apply`], and fails unless the replica ends at `target`.
-    pub(crate) async fn await_applied(&mut self, target: Position) -> io::Result<()> {
+    pub(crate) async fn await_applied(&mut self, target: EntryId) -> io::Result<()> {
         self.finish_apply().await?;
         let state = self.replica.state();
-        if state.last != Some(target.into()) || state.applied != state.last {
+        if state.last != Some(target) || state.applied != state.last {
             return refuse(INCOMPLETE);
         }
         Ok(())
+    }
+
+    /// Fails unless the replica has all records. A later round can repair it.
+    pub(crate) async fn await_complete(&mut self) -> io::Result<()> {
+        for _ in 0..COMPLETENESS_POLLS {
+            if self.is_complete() {
+                return Ok(());
+            }
+            self.options.network.sleep(COMPLETENESS_POLL).await;
+        }
+        refuse("its copy lacks records, which it must first fetch from the primary site")
     }
 
     /// Ends the tasks and closes the replica.
     pub(crate) fn close(self) {
         drop(self.staged);
         drop(self.applying);
+        drop(self.repair);
         self.replica.close();
     }
 
     /// Like [`Self::close`], but also removes the files of the entries.
     pub(crate) fn discard(self) -> io::Result<()> {
-        let names = [self.staged_name(), self.sealed_name(), sender_file(self.shard)];
+        let names = [self.staged_name(), self.sealed_name()];
         let files = self.options.files.clone();
         self.close();
         names.iter().try_for_each(|name| frame_file::remove(&*files, name))
@@ -354,7 +360,7 @@ async fn append_file(
     replica: &dyn Replica,
     files: &dyn Vfs,
     name: &str,
-    target: Position,
+    target: EntryId,
 ) -> io::Result<()> {
     let Some(mut last) = replica.state().last else { return refuse(INCOMPLETE) };
     let mut file = FrameFile::open(files, name)?;
@@ -378,16 +384,16 @@ async fn append_file(
         }
 
         call(|done| replica.append(entries, done)).await?;
-        apply_and_purge(replica, last.into()).await?;
+        apply_and_purge(replica, last).await?;
     }
     Ok(())
 }
 
-async fn apply_and_purge(replica: &dyn Replica, last: Position) -> io::Result<()> {
+async fn apply_and_purge(replica: &dyn Replica, last: EntryId) -> io::Result<()> {
     call(|done| replica.apply(last.index, done)).await?;
     // `u64::MAX` says that no other replica needs any entry, because none reads the log of a standby.
     if replica.purgeable(u64::MAX).is_some() {
-        call(|done| replica.purge(last.into(), done)).await?;
+        call(|done| replica.purge(last, done)).await?;
     }
     Ok(())
 }

@@ -17,7 +17,7 @@ use futures_util::future::{join, join_all};
 use tokio::sync::{Mutex, watch};
 use wire::Wire;
 
-use crate::copies::Copies;
+use crate::copies::{Copies, Shortfall};
 use crate::frame_file::FrameFile;
 use crate::message::{
     ClusterInfo, Description, Marked, NodeStatus, Point, Promotion, Report, Request, Role,
@@ -59,6 +59,8 @@ struct Progress {
     is_checked: bool,
     /// `true` while the node works on a request for its promotion.
     is_candidate: bool,
+    /// The records that were missing after the last round.
+    shortfall: Shortfall,
     round_fault: Option<String>,
     settings_fault: Option<String>,
 }
@@ -145,12 +147,15 @@ impl Standby {
     fn status(&self) -> NodeStatus {
         // A candidate stores its decision before it ends, so in this order one of the two shows.
         let progress = self.progress();
+        let Shortfall { is_incomplete, remaining_bytes, .. } = progress.shortfall;
         let DurableState { stored, promotion, .. } = self.state();
         NodeStatus {
             name: self.options.name.clone(),
             now_ms: self.options.network.unix_ms(),
             stored,
-            is_current: progress.is_current && progress.is_checked,
+            is_current: progress.is_current && progress.is_checked && !is_incomplete,
+            is_incomplete,
+            remaining_bytes,
             fault: progress.settings_fault.or(progress.round_fault),
             is_promoting: progress.is_candidate || promotion.is_some(),
             promotion,
@@ -181,9 +186,8 @@ impl Standby {
             | Request::Pause { .. }
             | Request::Resume
             | Request::Pull { .. }
-            | Request::OmitFiles(..)
-            | Request::ReadChunk(..)
-            | Request::ReleaseSnapshot(_)
+            | Request::Snapshot { .. }
+            | Request::Records { .. }
             | Request::Stop { .. } => peer.answer::<()>(refuse("both sites are standbys")).await,
         }
     }
@@ -233,7 +237,10 @@ impl Standby {
             if self.state().promotion.is_some() {
                 return;
             }
-            self.record_round(self.round(&mut follower).await);
+            let result = self.round(&mut follower).await;
+            let shortfall = follower.copies.shortfall();
+            self.progress.send_modify(|progress| progress.shortfall = shortfall);
+            self.record_round(result);
 
             // A promotion can take the lock between two rounds.
             drop(follower);
@@ -243,7 +250,7 @@ impl Standby {
 
     fn record_round(&self, result: io::Result<Option<Point>>) {
         let is_current = matches!(result, Ok(Some(_)));
-        let fault = result.err().map(|error| error.to_string());
+        let fault = result.err().map(|error| error.to_string()).or(self.progress().shortfall.fault);
         if fault != self.progress().round_fault {
             match &fault {
                 Some(fault) => tracing::warn!("failed to follow the primary site: {fault}"),
@@ -327,9 +334,10 @@ impl Standby {
         };
 
         let status = self.status();
+        // The lag of a copy that may be unusable must not clear the primary's alarm.
+        let is_usable = status.fault.is_none() && !status.is_incomplete;
         let report = Report {
-            // A copy with a fault may be unusable, so its lag must not clear the primary's alarm.
-            lag_ms: if status.fault.is_some() { None } else { status.lag_ms() },
+            lag_ms: if is_usable { status.lag_ms() } else { None },
             name: status.name,
             node_count: u8::try_from(self.options.standby_nodes.len()).unwrap_or(u8::MAX),
             stored: status.stored.map(|stored| stored.point.positions).unwrap_or_default(),
@@ -366,7 +374,7 @@ impl Standby {
             return refuse("the first copy of the primary site is not complete");
         };
         follower.copies.recover(&point).await?;
-        follower.copies.await_applied(&point).await?;
+        follower.copies.await_usable(&point).await?;
 
         match self.options.node.check(point.cluster.clone()).await {
             // The disaster can affect the object store too. The new cluster then claims it later.
@@ -405,7 +413,7 @@ impl Standby {
         let mut point = self.usable_point(follower, is_forced).await?;
         if !is_forced {
             point = self.stop_primary(follower).await?;
-            follower.copies.await_applied(&point).await?;
+            follower.copies.await_usable(&point).await?;
         }
         let moved = self.options.node.moves(point.cluster.shards.clone()).await?;
 

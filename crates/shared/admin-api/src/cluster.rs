@@ -62,6 +62,23 @@ pub struct Cluster {
     pub shards: Vec<ClusterShard>,
     /// The zones whose loss would leave a shard without a majority of its voters.
     pub critical_zones: Vec<String>,
+    /// The replicas of online nodes that are fetching records, ordered by shard and node.
+    pub catching_up: Vec<ClusterCatchUp>,
+}
+
+/// A replica that is fetching the records that it lacks. It is not in sync until it has them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterCatchUp {
+    /// The id of the shard, which can be 0.
+    pub shard: u16,
+    /// The name of the node.
+    pub node: String,
+    /// The size of the records that it lacks, before compression.
+    pub remaining_bytes: u64,
+    /// The expected time until it has them, in milliseconds. It is unknown without recent progress.
+    pub remaining_ms: Option<u64>,
+    /// Whether the shard has a quorum, and has no leader only until these records have arrived.
+    pub blocks_shard: bool,
 }
 
 /// One data shard of a cluster.
@@ -103,7 +120,7 @@ pub struct ShardReplica {
     pub node: String,
     /// Whether it counts towards the quorum. It does not while it copies the data.
     pub voter: bool,
-    /// Whether it keeps up with the leader.
+    /// Whether it keeps up with the leader, and has all records.
     pub in_sync: bool,
     /// The number of committed log entries that it lacks. It is unknown until it has answered
     /// the current leader.
@@ -143,7 +160,7 @@ pub struct ClusterNode {
     pub stop_risk: Option<String>,
     /// The nodes with data shards that it cannot connect to.
     pub unreachable: Vec<String>,
-    /// Whether its replica keeps up with the leader.
+    /// Whether its replica keeps up with the leader, and has all records.
     pub in_sync: bool,
     /// The number of committed log entries that its replica lacks. It is unknown until the replica
     /// has answered the current leader.

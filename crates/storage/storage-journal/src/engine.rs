@@ -79,6 +79,16 @@ pub(crate) struct EngineParts {
     pub(crate) pins: Arc<FilePins>,
 }
 
+impl EngineParts {
+    /// Gives up the reserve file. The disk counts as full until maintenance has restored it.
+    pub(crate) fn release_reserve(&self) {
+        if self.pool.release_reserve() {
+            let error = std::io::ErrorKind::StorageFull.into();
+            self.status.health_state.set_full(&error, self.read_state.clocks().wall_ms);
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Threads {
     writer: thread::JoinHandle<()>,
@@ -447,7 +457,7 @@ impl Engine for JournalEngine {
 
     fn lost_offsets(&self) -> Vec<(LogId, Range<Offset>)> {
         let mut lost = self.read_state.tier().map(|tier| tier.lost_offsets()).unwrap_or_default();
-        lost.extend(self.read_state.repairs().into_iter().flat_map(|repairs| repairs.lost()));
+        lost.extend(self.read_state.lost_records());
         lost.sort_unstable_by_key(|(log, offsets)| (*log, offsets.start));
         lost
     }

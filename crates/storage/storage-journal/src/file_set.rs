@@ -1,4 +1,4 @@
-//! A consistent copy of a running data directory, for snapshots and backups.
+//! A consistent copy of a running data directory, for backups.
 //!
 //! A [`FileSet`] consists of the files of the last manifest edit and of the WAL from there to a
 //! fixed group. Maintenance continues meanwhile. It defers the removal of pinned data files and
@@ -40,7 +40,7 @@ struct PinState {
     obsolete: Vec<String>,
     /// See [`FilePins::take_damaged`].
     damaged: BTreeMap<String, String>,
-    /// `true` after a snapshot has replaced the directory, whose names now refer to other files.
+    /// `true` after a snapshot has replaced the state, which removes files despite their pins.
     is_replaced: bool,
 }
 
@@ -80,7 +80,8 @@ impl FilePins {
         self.remove_now(&name);
     }
 
-    fn remove_now(&self, name: &str) {
+    /// Removes a file, even if a set needs it.
+    pub(crate) fn remove_now(&self, name: &str) {
         if let Err(error) = vfs::remove_if_there(self.vfs.as_ref(), name) {
             tracing::warn!(%error, name, "failed to remove an obsolete file");
         }
@@ -117,6 +118,9 @@ impl FilePins {
 
     /// Pins the files that contain every applied group.
     pub(crate) fn pin(self: &Arc<Self>) -> FileSet {
+        // A replica counts as complete only after its checkpoint has been published here.
+        let is_complete = self.read_state.catch_up.completeness().missing_bytes() == 0;
+
         // While the lock is held, no manifest edit can release a segment.
         let mut state = self.state();
         let content = state.current.clone();
@@ -130,7 +134,7 @@ impl FilePins {
         let segments = (oldest..=newest).filter_map(|sequence| self.segments.get(sequence));
         // Leave out the segments that begin later than directly after the last written group.
         let segments = segments.filter(|segment| segment.header.first_lsn <= lsn + 1).collect();
-        FileSet { pins: self.clone(), content, segments, lsn }
+        FileSet { pins: self.clone(), content, segments, lsn, is_complete }
     }
 }
 
@@ -142,6 +146,8 @@ pub struct FileSet {
     segments: Vec<Arc<Segment>>,
     /// The last group of the copy.
     lsn: u64,
+    /// `false` if the checkpoint can have missing extents.
+    is_complete: bool,
 }
 
 /// One file of a [`FileSet`].
@@ -180,8 +186,15 @@ impl FileSet {
     ///
     /// # Errors
     ///
-    /// Returns an error if a file is missing or unreadable, or if the directory has been replaced.
+    /// Returns an error if a file is missing or unreadable, if the replica lacks records, or if the
+    /// directory has been replaced.
     pub fn files(&self) -> io::Result<Vec<PinnedFile>> {
+        if !self.is_complete {
+            return Err(io::Error::other(
+                "the replica lacks records; wait until it is in sync, or purge the lost ones",
+            ));
+        }
+
         let mut files = Vec::new();
         if let Some(content) = &self.content {
             let data = content.data_files.iter();

@@ -4,6 +4,7 @@
 //!  file_id      unique file ids, made of a boot counter and a sequence number
 //!  data_file    record batches of one or many logs, read by offset, time or subject
 //!  state_table  sorted keys and values that store a checkpoint
+//!  staged       marks the data files of a snapshot that is not installed yet
 //!  cache        open data files and their indexes
 //!  page_cache   evicts older data files from the operating system's cache
 //! ```
@@ -16,6 +17,8 @@ pub mod data_file;
 mod file_id;
 pub(crate) mod memory_file;
 pub(crate) mod page_cache;
+pub(crate) mod staged;
 pub mod state_table;
 
 pub use file_id::FileId;
+pub(crate) use file_id::FileIds;

@@ -16,9 +16,10 @@
 //!  uploader        copies data files to the object tier, and deletes its objects
 //!  writer          the write queue and the group-commit thread
 //!  maintenance     flushes segments, merges data files, writes checkpoints and scans for damage
-//!  file_set        a consistent, pinned set of files for snapshots and backups
+//!  file_set        a consistent, pinned set of files for backups
 //!  read_state      the index, segments and tail cache that readers share with the writer
 //!  manifest        the list of valid data files and state tables
+//!  catch_up        the requests and the progress of a replica that fetches missing records
 //!  patch           the records that a replica fetches to replace damaged ones
 //!  quarantine      the durable list of damage, and the damaged files
 //!  clock           the engine clock, and the checks of the system clock
@@ -35,6 +36,7 @@
 //! All disk access goes through [`vfs::Vfs`], so the whole engine can run on the simulated disk in
 //! [`sim`]. `docs/internals/storage.md` describes the design and its invariants.
 
+mod catch_up;
 mod clock;
 mod engine;
 mod file_set;
@@ -80,7 +82,8 @@ pub use options::{OnDamage, Options};
 pub use raft_log::fuzz_entry;
 pub use repair::{RepairError, restore_image};
 pub use replica::{
-    JournalReplica, detach, detach_without_downtime, is_journal_file, is_standalone, set_aside,
+    JournalReplica, detach, detach_without_downtime, fuzz_transfer, is_journal_file, is_standalone,
+    set_aside,
 };
 pub use uploader::{
     ImageStore, RecoveryImage, UploadError, Uploader, UploaderHandle, check_namespace, hold_origin,

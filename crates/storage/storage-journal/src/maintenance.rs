@@ -27,9 +27,12 @@ mod eviction;
 pub(crate) mod flush;
 pub(crate) mod merge;
 mod merge_step;
+mod missing;
+mod orphans;
 mod pass;
 mod reserves;
 mod scan;
+pub(crate) mod snapshot;
 mod table_copies;
 pub(crate) mod tail;
 mod throttle;
@@ -44,6 +47,7 @@ use std::time::{Duration, Instant};
 use hashbrown::{HashMap, HashSet};
 use storage::{Health, LogId};
 
+pub(crate) use self::orphans::{first_missing_file, needs_manifest, remove_orphans};
 use crate::file_set::FilePins;
 use crate::files::data_file::{DataFileKind, WrittenFile};
 use crate::files::page_cache::PageCacheWindow;
@@ -58,7 +62,7 @@ use crate::maintenance::throttle::{CopyThrottle, Urgency};
 use crate::maintenance::turns::JobOrder;
 use crate::manifest::checkpoint::{Checkpoint, Rows, TableMerge};
 use crate::manifest::{ApplyError, DataFileMeta, Edit, Manifest, ManifestState};
-use crate::options::{MaintenanceOptions, OnDamage};
+use crate::options::MaintenanceOptions;
 use crate::patch::PatchTarget;
 use crate::quarantine;
 use crate::read_state::{Counters, ReadState, SavedCheckpoint};
@@ -92,9 +96,6 @@ pub(crate) struct Maintenance {
     dir_id: [u8; 16],
     checkpoint: Checkpoint,
     copies: TableCopies,
-    /// The boot counter for new file ids, or 0 until it has been recorded in the manifest.
-    boot: u32,
-    sequence: u32,
     /// Files that are in the index but not yet in the manifest.
     unlisted: BTreeMap<FileId, DataFileMeta>,
     /// Files that are no longer in the index and must be removed from the manifest.
@@ -108,7 +109,11 @@ pub(crate) struct Maintenance {
     logs: HashMap<FileId, LogId>,
     /// Files in which records may have died since the last check.
     sparse_candidates: HashSet<FileId>,
+    /// The files whose merge would free space, with the bytes that it would copy. It is `None` until
+    /// the disk has been full.
+    partly_dead: Option<HashMap<FileId, u64>>,
     draining: draining::DrainingFiles,
+    missing: missing::MissingExtents,
     page_cache: PageCacheWindow,
     evictor: Evictor,
     deadlines: Deadlines,
@@ -217,7 +222,7 @@ impl Maintenance {
         let deadlines =
             Deadlines::load(&read_state.state(), wal_since_ms, options.erase_within_ms, tier);
 
-        let maintenance = Self {
+        let mut maintenance = Self {
             vfs,
             read_state,
             segments,
@@ -229,15 +234,15 @@ impl Maintenance {
             dir_id,
             checkpoint: recovered.checkpoint,
             copies: TableCopies::default(),
-            boot: 0,
-            sequence: 0,
             unlisted: BTreeMap::new(),
             dead: HashSet::new(),
             live_records_after_merge: HashMap::new(),
             unmergeable: HashSet::new(),
             logs: HashMap::new(),
             sparse_candidates: HashSet::new(),
+            partly_dead: None,
             draining: draining::DrainingFiles::default(),
+            missing: missing::MissingExtents::default(),
             page_cache: PageCacheWindow::default(),
             evictor: Evictor::default(),
             deadlines,
@@ -256,7 +261,21 @@ impl Maintenance {
             failure_logged: false,
         };
         maintenance.update_reserve_metric();
+        maintenance.publish_completeness();
         maintenance
+    }
+
+    /// Prepares the directory of a replica, whose other threads create files too.
+    pub(crate) fn start_replica(&mut self, has_installed_snapshot: bool) {
+        self.missing.keeps_old_files = has_installed_snapshot;
+        self.publish_completeness();
+        self.start_replica_boot();
+    }
+
+    fn start_replica_boot(&mut self) {
+        if let Err(error) = self.start_boot() {
+            tracing::debug!(%error, "failed to write the manifest; the next step tries again");
+        }
     }
 
     /// Returns the source of pinned file sets.
@@ -271,6 +290,10 @@ impl Maintenance {
 
     /// Runs the most urgent step. Returns `true` if it did any work.
     pub(crate) fn step(&mut self, sync_barrier: SyncBarrier<'_>) -> bool {
+        if self.read_state.is_replica() && !self.failed {
+            self.start_replica_boot();
+        }
+        self.serve_requests(sync_barrier);
         let has_requested_seal = self.handle_damage(sync_barrier);
         if has_requested_seal {
             // Reporting work makes the caller wake the writer, which seals the segment.
@@ -284,7 +307,9 @@ impl Maintenance {
         }
         self.not_before = None;
 
-        match self.work_and_keep_reserve(sync_barrier) {
+        let outcome = self.work_and_keep_reserve(sync_barrier);
+        self.publish_completeness();
+        match outcome {
             Ok(has_worked) => {
                 self.failure_logged = false;
                 has_worked
@@ -460,8 +485,31 @@ impl Maintenance {
         let segment_id = u32::try_from(last).unwrap_or(u32::MAX);
         let data_files =
             flush::plan(&self.read_state, segment_id, self.options.dedicated_min_bytes);
-        let mut written = Vec::new();
         let mut damaged_records = Vec::new();
+        let written = self.write_flushed(data_files, segment_id, urgency, &mut damaged_records)?;
+
+        // A replica requests damaged records from the others and fails this attempt. A single node
+        // continues, and removes them from the index.
+        self.request_records(PatchTarget::Wal, &damaged_records)
+            .inspect_err(|_| self.remove_written(&written))?;
+        flush::discard(&self.read_state, &damaged_records);
+
+        self.install(written)?;
+        // The checkpoint commits the flush, and makes the next segment the oldest needed one.
+        self.save(Some(last + 1), sync_barrier)?;
+        Counters::add(&self.read_state.counters.flushes, 1);
+        Ok(())
+    }
+
+    /// Writes the planned files of a flush of the segments up to `segment_id`, or none of them.
+    fn write_flushed(
+        &mut self,
+        data_files: Vec<(DataFileKind, Vec<flush::FlushRange>)>,
+        segment_id: u32,
+        urgency: Urgency,
+        damaged_records: &mut flush::Skipped,
+    ) -> Result<Vec<WrittenFile>, MaintenanceError> {
+        let mut written = Vec::new();
         let mut limiter =
             CopyThrottle::new(self.options.bytes_per_second, urgency, &self.read_state);
         for (kind, ranges) in data_files {
@@ -473,7 +521,7 @@ impl Maintenance {
                 kind,
                 &ranges,
                 segment_id,
-                &mut damaged_records,
+                damaged_records,
                 &|| self.lacks_time_to_compress(),
                 &mut |bytes| limiter.take_for_flush(bytes),
             );
@@ -488,18 +536,7 @@ impl Maintenance {
                 }
             }
         }
-
-        // A replica requests damaged records from the others and fails this attempt. A single node
-        // continues, and removes them from the index.
-        self.request_records(PatchTarget::Wal, &damaged_records)
-            .inspect_err(|_| self.remove_written(&written))?;
-        flush::discard(&self.read_state, &damaged_records);
-
-        self.install(written)?;
-        // The checkpoint commits the flush, and makes the next segment the oldest needed one.
-        self.save(Some(last + 1), sync_barrier)?;
-        Counters::add(&self.read_state.counters.flushes, 1);
-        Ok(())
+        Ok(written)
     }
 
     /// Adopts the unflushed segments up to `last`, which turns them into data files without a copy.
@@ -759,10 +796,7 @@ impl Maintenance {
     fn write_checkpoint(&mut self, rows: &Rows) -> io::Result<WrittenCheckpoint> {
         let merge = if self.merges_tables { TableMerge::Always } else { TableMerge::IfDue };
         self.merges_tables = false;
-        let next_id = || {
-            self.sequence += 1;
-            FileId::new(self.boot, self.sequence)
-        };
+        let next_id = || self.read_state.file_ids.next().expect("the boot has been started");
         let (checkpoint, merged) = self.checkpoint.with(self.vfs.as_ref(), rows, merge, next_id)?;
 
         // A new delta that was merged at once is both created and obsolete.
@@ -799,6 +833,7 @@ impl Maintenance {
         // These additions and removals of files have waited for the manifest, which now has them.
         self.unlisted.clear();
         self.dead.clear();
+        self.missing.is_unsaved = false;
 
         self.remove_obsolete_files(obsolete_files);
         for id in obsolete_tables {
@@ -822,7 +857,7 @@ impl Maintenance {
                 if damaged.contains(id) {
                     quarantine::set_aside(self.vfs.as_ref(), &name);
                 } else {
-                    // This deletes the file, as soon as no backup or snapshot pins it.
+                    // This deletes the file, as soon as no backup pins it.
                     self.pins.remove(name);
                 }
             }
@@ -838,14 +873,13 @@ impl Maintenance {
     /// Allocates a file id.
     fn next_id(&mut self) -> Result<FileId, MaintenanceError> {
         self.start_boot()?;
-        self.sequence += 1;
-        Ok(FileId::new(self.boot, self.sequence))
+        Ok(self.read_state.file_ids.next()?)
     }
 
     /// Increments the boot counter in the manifest, once per process, so that file ids are never
     /// reused.
     fn start_boot(&mut self) -> Result<(), MaintenanceError> {
-        if self.boot > 0 {
+        if self.read_state.file_ids.has_boot() {
             return Ok(());
         }
         let manifest = match &mut self.manifest {
@@ -859,55 +893,9 @@ impl Maintenance {
 
         let boot = manifest.content().boot + 1;
         manifest.apply(&Edit { boot: Some(boot), ..Edit::default() })?;
-        self.boot = boot;
+        self.read_state.file_ids.set_boot(boot);
         Ok(())
     }
-}
-
-/// Removes data files and state tables that the manifest does not reference. It runs at startup, so
-/// all of them are from earlier boots.
-pub(crate) fn remove_orphans(vfs: &dyn Vfs, content: Option<&ManifestState>) {
-    // These files only waste space, and the next startup tries again.
-    let Ok(names) = vfs.list("") else { return };
-    for name in names {
-        let data_file = data_file::parse_name(&name).map(|(id, _)| id);
-        let is_table = name.ends_with(".state") || state_table::is_copy(&name);
-        let is_referenced = match (data_file, content) {
-            (Some(id), Some(content)) => content.data_files.contains_key(&id),
-            (None, Some(content)) => content.state.iter().any(|file| {
-                state_table::name(file.id) == name || state_table::copy_name(file.id) == name
-            }),
-            (_, None) => false,
-        };
-
-        let is_orphan = (data_file.is_some() || is_table) && !is_referenced;
-        if is_orphan && let Err(error) = vfs.remove(&name) {
-            tracing::warn!(%error, name, "failed to remove unreferenced file");
-        }
-    }
-}
-
-/// Returns `true` for a data file or a state table, which can exist only if a manifest does.
-pub(crate) fn needs_manifest(name: &str) -> bool {
-    data_file::parse_name(name).is_some() || name.ends_with(".state")
-}
-
-/// Returns the first file that the manifest references but that does not exist. Except with
-/// [`OnDamage::Fail`], missing data files are left to the first maintenance step. So is a missing
-/// index in any case, because its copy replaces it.
-pub(crate) fn first_missing_file(
-    vfs: &dyn Vfs,
-    content: &ManifestState,
-    on_damage: OnDamage,
-) -> io::Result<Option<String>> {
-    let names: HashSet<String> = vfs.list("")?.into_iter().collect();
-    let mut required = Vec::new();
-    if on_damage == OnDamage::Fail {
-        let data_files = content.data_files.iter();
-        required.extend(data_files.map(|(id, meta)| data_file::data_name(*id, meta.kind)));
-    }
-    required.extend(content.state.iter().map(|file| state_table::name(file.id)));
-    Ok(required.into_iter().find(|name| !names.contains(name)))
 }
 
 /// Updates the size metrics of the files that the manifest references.

@@ -30,7 +30,7 @@ use crate::quarantine::Quarantine;
 
 /// The number of rounds after which a missing range counts as lost. The first one can have begun
 /// before the request, and a connection can fail in the second.
-const LOST_ROUNDS: u8 = 3;
+pub(crate) const LOST_ROUNDS: u8 = 3;
 const CRC_BYTES: usize = 4;
 /// The smallest encoded sizes of a batch and of a subject.
 const BATCH_BYTES_MIN: usize = 40;
@@ -84,7 +84,7 @@ impl Chunk {
         out.into()
     }
 
-    fn decode(bytes: Bytes) -> Result<Self, EntryError> {
+    pub(crate) fn decode(bytes: Bytes) -> Result<Self, EntryError> {
         let mut fields = FieldReader { rest: bytes, field: "chunk of records" };
         if fields.u32()? != crc32c::crc32c(&fields.rest) {
             return Err(EntryError("checksum"));
@@ -116,7 +116,10 @@ impl Chunk {
             })
         })?;
 
-        if range.offsets.is_empty() {
+        let is_in_range = |batch: &FlushedBatch| {
+            range.offsets.contains(&batch.base) && (batch.base..Offset::MAX).contains(&batch.last)
+        };
+        if range.offsets.is_empty() || !batches.iter().all(is_in_range) {
             Err(EntryError("offsets"))
         } else {
             Ok(Self { range, batches })
@@ -216,11 +219,11 @@ impl Repairs {
         }
     }
 
-    /// Stores a chunk that begins in a missing range, and returns the offset at which it ends.
-    pub(crate) fn import(&self, bytes: &Bytes) -> io::Result<Offset> {
-        let RecordRange { log, offsets } =
-            Chunk::decode(bytes.clone()).map_err(io::Error::other)?.range;
+    /// Stores the encoded chunk of a range if it begins in a missing one. Returns `true` if it does.
+    pub(crate) fn import(&self, range: &RecordRange, bytes: &Bytes) -> io::Result<bool> {
+        let RecordRange { log, offsets } = range.clone();
         let key = (log, offsets.start);
+        let mut is_stored = false;
 
         for patch in self.all() {
             let mut state = lock(&patch.state);
@@ -239,6 +242,7 @@ impl Repairs {
             state = lock(&patch.state);
             state.length += bytes.len() as u64;
             state.chunks.insert(key, stored);
+            is_stored = true;
             // The parts of the request that the chunk does not cover remain missing.
             if let Some(Missing { range, .. }) = state.missing.remove(&request_key) {
                 let gaps = ranges::gaps(&range.offsets, std::slice::from_ref(&offsets));
@@ -246,7 +250,7 @@ impl Repairs {
                 state.missing.extend(remaining.map(Missing::entry));
             }
         }
-        Ok(offsets.end)
+        Ok(is_stored)
     }
 }
 

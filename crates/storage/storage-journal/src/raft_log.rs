@@ -32,7 +32,7 @@ use crate::wal::BatchLocation;
 use crate::writer::encode::EncodedStep;
 
 /// The number of leaders whose first entry is remembered.
-const LEADERS_KEPT: usize = 128;
+const LEADERS_KEPT: usize = 4_096;
 
 /// The epoch and the sequence number that the next group must have to take effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -216,6 +216,8 @@ pub(crate) struct RaftLog {
     pub(crate) leaders: Arc<[EntryId]>,
     pub(crate) metadata: Bytes,
     pub(crate) purged: Option<EntryId>,
+    /// The last group before the last installation of a snapshot. A replay skips the groups up to it.
+    pub(crate) replaced_lsn: Option<u64>,
     pub(crate) unapplied: VecDeque<(DecodedEntry, Placement)>,
     /// `true` from a vote until the next epoch. The groups in between come from a later leader than the
     /// one that has planned them.

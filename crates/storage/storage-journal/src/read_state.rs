@@ -4,6 +4,7 @@ mod evicted;
 mod log_reader;
 mod tail_cache;
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard,
@@ -13,16 +14,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use storage::replica::RecordRange;
-use storage::state::State;
-use storage::state::memory_metric;
-use storage::{EngineStats, Health, LogId, LostOffsets, Metric};
+use storage::replica::{Completeness, RecordRange};
+use storage::state::{Extent, State, memory_metric};
+use storage::{EngineStats, Health, LogId, LostOffsets, Metric, Offset};
 
 pub(crate) use self::evicted::{object_extents, stored_bytes};
 pub(crate) use self::log_reader::LogReader;
 pub(crate) use self::tail_cache::CommittedBatch;
 use self::tail_cache::TailCache;
+use crate::catch_up::{CatchUp, Request};
 use crate::clock::Clock;
+use crate::files::FileIds;
 use crate::files::cache::DataFileCache;
 use crate::files::state_table::Table;
 use crate::io_budget::IoBudget;
@@ -59,6 +61,8 @@ pub(crate) struct ReadState {
     pub(crate) overdue_below: AtomicU64,
     /// Present for a replica. It must not skip damage, because it would then differ from the others.
     repairs: OnceLock<Repairs>,
+    pub(crate) catch_up: CatchUp,
+    pub(crate) file_ids: FileIds,
     /// The object tier. It is set when the directory is opened for writing.
     pub(crate) tier: OnceLock<Option<&'static ObjectTier>>,
 }
@@ -231,6 +235,8 @@ impl ReadState {
             wants_seal: AtomicBool::new(false),
             overdue_below: AtomicU64::new(0),
             repairs: OnceLock::new(),
+            catch_up: CatchUp::default(),
+            file_ids: FileIds::default(),
             tier: OnceLock::new(),
         }
     }
@@ -250,6 +256,37 @@ impl ReadState {
 
     pub(crate) fn checkpoint_requests(&self) -> MutexGuard<'_, Vec<mpsc::Sender<SavedCheckpoint>>> {
         self.checkpoint_requests.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a request for maintenance, or fails it if maintenance has stopped.
+    pub(crate) fn request(&self, request: Request) {
+        self.catch_up.requests().push(request);
+        self.maintenance_signal.notify();
+        if self.maintenance_signal.is_stopped() {
+            self.fail_requests();
+        }
+    }
+
+    pub(crate) fn fail_requests(&self) {
+        let requests = std::mem::take(&mut *self.catch_up.requests());
+        requests.into_iter().for_each(|request| request.fail("storage maintenance has stopped"));
+    }
+
+    /// Returns the damaged and the missing records that no other replica can send.
+    pub(crate) fn lost_records(&self) -> Vec<(LogId, Range<Offset>)> {
+        let mut lost: Vec<_> = self.repairs().into_iter().flat_map(Repairs::lost).collect();
+        let are_missing_lost = match self.catch_up.completeness() {
+            Completeness::Complete => false,
+            // A directory that has left its cluster has nobody to ask.
+            Completeness::Missing(_) => !self.is_replica(),
+            Completeness::Lost(_) => true,
+        };
+        if are_missing_lost {
+            let missing = self.state().extents_where(Extent::is_missing).into_iter();
+            let ranges = missing.map(|(log, it)| RecordRange { log, offsets: it.offsets() });
+            lost.extend(ranges.filter(|it| self.is_needed(it)).map(|it| (it.log, it.offsets)));
+        }
+        lost
     }
 
     pub(crate) fn is_replica(&self) -> bool {
@@ -489,7 +526,7 @@ impl ReadState {
     }
 
     /// Returns the metrics for damage and for the system clock.
-    pub(crate) fn fault_metrics(&self) -> [Metric; 7] {
+    pub(crate) fn fault_metrics(&self) -> [Metric; 8] {
         let (entries, lost) = self.quarantine.totals();
         let unrepaired = self.repairs().map_or(0, |repairs| repairs.files.totals().0);
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed) as f64;
@@ -526,6 +563,11 @@ impl ReadState {
                 "repaired_files_total",
                 "Damaged files that the replicas of this node have repaired.",
                 read(&self.counters.repaired_files),
+            ),
+            metric(
+                "missing_bytes",
+                "Size of the records that the replicas of this node have yet to fetch.",
+                self.catch_up.completeness().missing_bytes() as f64,
             ),
             metric(
                 "clock_skew_seconds",

@@ -7,8 +7,9 @@
 //!  store    the open data directory, which a snapshot replaces
 //!  export   sends a snapshot
 //!  import   receives a snapshot
-//!  install  replaces the files of the directory atomically
-//!  records  reads the records that another replica has lost to damage
+//!  records  exchanges the records that a replica lacks
+//!  fetched  writes those that replace missing extents
+//!  directory  tells the files of a journal, and sets a damaged one aside
 //!  detach   turns the directory into that of a single node
 //!  digest   a hash of the logical state
 //! ```
@@ -18,10 +19,10 @@
 
 mod detach;
 mod digest;
+mod directory;
 mod export;
+mod fetched;
 mod import;
-mod install;
-mod kept_files;
 mod records;
 mod shared;
 mod store;
@@ -36,21 +37,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use storage::replica::{
-    Entry, EntryId, Proposer, RecordRange, Replica, ReplicaCallback, ReplicaClocks, ReplicaError,
-    ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
+    Completeness, Entry, EntryId, PlannedGroup, Proposer, RecordFetch, RecordSink, RecordsReply,
+    RecordsRequest, Replica, ReplicaCallback, ReplicaClocks, ReplicaError, ReplicaHealth,
+    ReplicaState, SnapshotSink, SnapshotSource,
 };
-use storage::{Damage, Engine, EngineStats, Health, Metric, Offset};
+use storage::{Damage, Engine, EngineStats, Health, Metric};
 
 pub use self::detach::{detach, detach_without_downtime};
-pub use self::install::{is_journal_file, is_standalone, set_aside};
+pub use self::directory::{is_journal_file, is_standalone, set_aside};
 use self::shared::{Operation, Shared};
 use self::worker::{Executor, Threading, Worker};
+use crate::catch_up::Request;
 use crate::engine::{JournalEngine, lock_mutex};
+use crate::format::codec::FieldReader;
+use crate::format::raft::ContentHeader;
 use crate::fs::vfs::Vfs;
 use crate::leader::{EpochStart, Leader};
 use crate::open::OpenError;
 use crate::options::{OnDamage, Options};
-use crate::patch::Repairs;
+use crate::patch::{Chunk, Repairs};
 
 /// The maximum size of a node's identity and vote.
 const METADATA_BYTES_MAX: usize = 1 << 10;
@@ -131,6 +136,35 @@ impl JournalReplica {
     pub fn digest(&self) -> Result<(Option<u64>, u64), ReplicaError> {
         let read_state = self.shared.lock().parts.read_state.clone();
         storage::allow_blocking(|| digest::digest(&read_state)).map_err(ReplicaError)
+    }
+}
+
+fn store_failed(error: std::io::Error) -> ReplicaError {
+    ReplicaError(format!("failed to store records: {error}"))
+}
+
+impl RecordSink for JournalReplica {
+    fn import_records(&self, records: RecordsReply, done: ReplicaCallback) {
+        let writer = self.shared.lock().fetch_writer.clone();
+        self.shared.spawn(move || {
+            let imported = records::import(&mut lock_mutex(&writer), &records);
+            done(imported.map_err(store_failed));
+        });
+    }
+
+    fn commit_records(&self, done: ReplicaCallback) {
+        let writer = self.shared.lock().fetch_writer.clone();
+        self.shared.spawn(move || {
+            let mut writer = lock_mutex(&writer);
+            let read_state = writer.parts.read_state.clone();
+            let finished = writer.finish();
+            drop(writer);
+            match finished {
+                Ok(fetched) => read_state.request(Request::Commit(fetched, Some(done))),
+                Err(error) => done(Err(store_failed(error))),
+            }
+        });
+        self.executor.run_inline(Worker::serve_requests);
     }
 }
 
@@ -282,12 +316,18 @@ impl Replica for JournalReplica {
         self.shared.is_quorum_full.store(is_full, Ordering::Relaxed);
     }
 
+    fn adds_data(&self, group: &PlannedGroup) -> bool {
+        !ContentHeader::decode(&group.content).is_ok_and(|header| header.is_control)
+    }
+
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>) {
-        if let Some(Damage { file, .. }) = self.damage().first() {
-            done(Err(ReplicaError(format!("{file} must be repaired first"))));
-            return;
-        }
-        self.executor.submit(done, |_| Ok(Operation::Export));
+        let shared = self.shared.clone();
+        self.shared.read_state().request(Request::CopyState(Box::new(move |copy| {
+            let invalid = |error| ReplicaError(format!("failed to copy the state: {error}"));
+            let source = copy.and_then(|copy| export::Source::new(shared, copy).map_err(invalid));
+            done(source.map(|source| Box::new(source) as _));
+        })));
+        self.executor.run_inline(Worker::serve_requests);
     }
 
     fn import(&self) -> Box<dyn SnapshotSink> {
@@ -298,25 +338,41 @@ impl Replica for JournalReplica {
         self.shared.read_state().damage_list().entries()
     }
 
-    fn missing_records(&self) -> Vec<RecordRange> {
-        self.shared.read_state().repairs().map(Repairs::missing).unwrap_or_default()
+    fn completeness(&self) -> Completeness {
+        self.shared.lock().parts.read_state.catch_up.completeness()
+    }
+
+    fn missing_records(&self, done: ReplicaCallback<RecordFetch>) {
+        let read_state = self.shared.read_state();
+        // An idle replica starts no reader thread for this.
+        if read_state.catch_up.completeness() == Completeness::Complete {
+            let damaged = read_state.repairs().map(Repairs::missing).unwrap_or_default();
+            done(Ok(RecordFetch::new(damaged, 0)));
+            return;
+        }
+        self.shared.spawn(move || done(Ok(records::missing(&read_state))));
+    }
+
+    fn records_to_refill(&self, done: ReplicaCallback<RecordFetch>) {
+        let parts = self.shared.lock().parts.clone();
+        if !parts.read_state.catch_up.awaits_refill.load(Ordering::Relaxed) {
+            done(Ok(RecordFetch::new(Vec::new(), 0)));
+            return;
+        }
+        self.shared.spawn(move || done(Ok(records::to_refill(&parts))));
     }
 
     fn end_fetch_round(&self) {
-        if let Some(repairs) = self.shared.read_state().repairs() {
+        let read_state = self.shared.read_state();
+        read_state.catch_up.end_round();
+        if let Some(repairs) = read_state.repairs() {
             repairs.end_round();
         }
     }
 
-    fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>) {
+    fn export_records(&self, request: RecordsRequest, done: ReplicaCallback<RecordsReply>) {
         let parts = self.shared.lock().parts.clone();
-        self.shared.spawn(move || done(records::export(&parts, &range).map_err(ReplicaError)));
-    }
-
-    fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>) {
-        let read_state = self.shared.read_state();
-        self.shared
-            .spawn(move || done(records::import(&read_state, &records).map_err(ReplicaError)));
+        self.shared.spawn(move || done(records::export(&parts, &request).map_err(ReplicaError)));
     }
 
     fn close(&self) {
@@ -341,6 +397,13 @@ fn start_leader(shared: &Shared, leader: Leader) -> Option<Arc<Leader>> {
         }
     }
     Some(leader)
+}
+
+/// Decodes arbitrary bytes as the header of a snapshot and as a chunk of records, for the fuzz target.
+pub fn fuzz_transfer(body: &Bytes) {
+    // The fuzzer looks for panics, so errors are expected.
+    let _ = export::Header::decode(&mut FieldReader { rest: body.clone(), field: "header" });
+    let _ = Chunk::decode([&crc32c::crc32c(body).to_le_bytes()[..], body].concat().into());
 }
 
 impl Drop for JournalReplica {

@@ -22,6 +22,7 @@ use storage::{LogId, Metric, Offset, StoredBatch};
 use self::cache::ChunkCache;
 pub(crate) use self::cache::Prefetch;
 use self::lost::LostObjects;
+pub(crate) use self::lost::ObjectTest;
 use self::origins::FallbackStore;
 pub(crate) use self::origins::Origin;
 use self::read_ahead::ReadAhead;
@@ -29,6 +30,8 @@ use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
 
 /// The time for which a failed read counts as a fault, unless a later read succeeds.
 const READ_FAULT_DURATION: Duration = Duration::from_secs(300);
+/// The percentage of the disk that a refill leaves free below [`TierOptions::max_disk_percent`].
+const REFILL_MARGIN_PERCENT: u64 = 10;
 
 /// The settings of the object tier. The server derives them from its `[tier]` section.
 #[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
@@ -172,6 +175,12 @@ impl ObjectTier {
     /// its records on the disk, and its readable records are uploaded again.
     pub fn report_failure(&self, id: u64, error: &ObjectError) {
         self.lost().note(id, Some(error));
+    }
+
+    /// Returns the percentage of the disk up to which a new replica downloads its local retention.
+    /// It is well below the usage at which the records would be evicted again.
+    pub(crate) fn max_refill_percent(&self) -> u64 {
+        self.options.max_disk_percent.saturating_sub(REFILL_MARGIN_PERCENT)
     }
 
     pub(crate) fn lost(&self) -> &LostObjects {

@@ -171,7 +171,7 @@ impl SalvagePlan {
         row: &mut ObjectRow,
     ) {
         self.ops.push(stored.remove());
-        for part in lost.iter().filter_map(|lost| tier_rows::part_of(&stored.extent, lost)) {
+        for part in lost.iter().filter_map(|lost| stored.extent.part(lost)) {
             // Each part keeps the `live_records` of the whole extent. It then looks partly
             // deleted, so the garbage scan rewrites the object if that comes back.
             self.ops.push(ObjectExtent { extent: part, ..stored }.put());

@@ -7,6 +7,11 @@
 //!  Engine::submit -> plan -> Proposer::propose -> consensus -> Replica::append  (every replica)
 //!  callbacks      <-------------------------------- commit --> Replica::apply   (every replica)
 //! ```
+//!
+//! A replica that is behind the leader's log installs a snapshot, which has the state and no record.
+//! It then fetches the records that it lacks, as it does after damage (ADR 168).
+
+mod fetch;
 
 use std::fmt;
 use std::ops::Range;
@@ -14,10 +19,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::engine::{Damage, Engine, EngineStats, LogId, Offset};
+pub use self::fetch::{RecordFetch, RecordRange, RecordsReply, RecordsRequest};
+use crate::engine::{Damage, Engine, EngineStats};
 
 /// The position of an entry in the log, and the leader that has created it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
 pub struct EntryId {
     /// The Raft term of the leader.
     pub term: u64,
@@ -108,13 +114,25 @@ pub enum ReplicaHealth {
     Failed(String),
 }
 
-/// Consecutive records of one log. All replicas store them in the same batches, in different files.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordRange {
-    /// The log.
-    pub log: LogId,
-    /// The offsets. The range is not empty.
-    pub offsets: Range<Offset>,
+/// Tells whether a replica has all live records, on its disk or in the object tier (ADR 168).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Completeness {
+    /// It has them, and that is durable. Some can be damaged.
+    Complete,
+    /// It has yet to fetch about this many bytes.
+    Missing(u64),
+    /// It lacks about this many bytes, which the other replicas have repeatedly failed to send.
+    Lost(u64),
+}
+
+impl Completeness {
+    /// Returns the bytes that the replica lacks, which are 0 only if it is complete.
+    pub fn missing_bytes(self) -> u64 {
+        match self {
+            Self::Complete => 0,
+            Self::Missing(bytes) | Self::Lost(bytes) => bytes,
+        }
+    }
 }
 
 /// An operation of a replica has failed. Contains a message for the operator.
@@ -132,7 +150,8 @@ pub trait Proposer: Send + Sync + fmt::Debug {
     fn propose(&self, group: PlannedGroup);
 }
 
-/// A consistent copy of a replica's applied state. It pins its files until it is dropped.
+/// A consistent copy of a replica's applied state, without its records. It holds only the state
+/// tables, so it delays no erasure and no release of the log.
 pub trait SnapshotSource: Send {
     /// Returns the last entry that the copy contains.
     fn applied(&self) -> Option<EntryId>;
@@ -140,26 +159,46 @@ pub trait SnapshotSource: Send {
     /// Returns the last membership entry that the copy contains.
     fn membership(&self) -> Option<(EntryId, Bytes)>;
 
-    /// Leaves out the content that the receiver has, according to [`SnapshotSink::resume`]. It must
-    /// complete before the first chunk is read.
-    fn omit(&mut self, kept: Vec<String>, done: ReplicaCallback);
-
-    /// Reads the next chunk of at most 1 MiB, or `None` at the end. One call can be in progress.
+    /// Reads the next chunk, or `None` at the end. A chunk has about 256 KiB, or one larger row. One
+    /// call can be in progress.
     fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>);
 }
 
-/// Receives the chunks of a [`SnapshotSource`]. Dropping it discards them.
-pub trait SnapshotSink: Send {
-    /// Makes the sink keep its complete data files if it is dropped or the node crashes, and lists
-    /// those that earlier sinks have kept. It must complete before the first chunk is written.
-    fn resume(&mut self, done: ReplicaCallback<Vec<String>>);
+/// Stores the records that other replicas send. One call can be in progress.
+pub trait RecordSink: Send + Sync {
+    /// Verifies and stores a result of [`Replica::export_records`].
+    ///
+    /// The result lacks the records that the sender has deleted. A replica must therefore have
+    /// applied [`RecordsReply::applied`] before this call, and the receiver of a snapshot must apply
+    /// it before anything reads its records.
+    fn import_records(&self, records: RecordsReply, done: ReplicaCallback);
 
+    /// Completes when the imported records are durable and no longer count as missing.
+    fn commit_records(&self, done: ReplicaCallback);
+}
+
+/// Receives the chunks of a [`SnapshotSource`]. Dropping it discards them.
+///
+/// A replica installs the snapshot at once, and fetches the records afterwards. A standby keeps its
+/// old state meanwhile, so it first stages them through [`RecordSink`].
+pub trait SnapshotSink: RecordSink {
     /// Verifies and stores the next chunk. One call can be in progress.
     fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback);
 
-    /// Replaces the replica's state and log atomically and durably, and keeps its metadata. Then
-    /// `purged` and `applied` are [`SnapshotSource::applied`]. So is `last`, unless the log
-    /// contained that entry: the entries after it are kept.
+    /// Lists the records that the replica would lack after the installation, in the order in which
+    /// they should be fetched. The last chunk must have been written.
+    ///
+    /// It leaves out those that the sender has evicted, which then stay in the object tier. It also
+    /// leaves out the staged ones. They survive a crash and serve the next sink, until the replica
+    /// appends an entry or installs a snapshot.
+    fn records_to_stage(&mut self, done: ReplicaCallback<RecordFetch>);
+
+    /// Replaces the replica's state and log atomically and durably. Then `purged` and `applied` are
+    /// [`SnapshotSource::applied`]. So is `last`, unless the log contained that entry: the entries
+    /// after it are kept.
+    ///
+    /// The replica keeps its metadata. It also keeps the live records of the entries that it has
+    /// applied, unless these contradict the snapshot or are newer. A full disk delays the completion.
     fn install(self: Box<Self>, done: ReplicaCallback);
 }
 
@@ -168,7 +207,7 @@ pub trait SnapshotSink: Send {
 /// No method waits for a disk, unless the engine runs without threads. Operations take effect in
 /// the order of the calls, and later calls observe them at once. They can complete before an earlier
 /// append that waits for the disk. After a failed write, the replica is [`ReplicaHealth::Failed`].
-pub trait Replica: Send + Sync + fmt::Debug {
+pub trait Replica: RecordSink + fmt::Debug {
     /// Returns the state.
     fn state(&self) -> ReplicaState;
 
@@ -225,7 +264,10 @@ pub trait Replica: Send + Sync + fmt::Debug {
     /// Sets whether the disks of a quorum are full, so that the leader rejects writes that add data.
     fn set_quorum_full(&self, is_full: bool);
 
-    /// Starts a copy of the applied state. It reads no records before the first chunk is requested.
+    /// Returns `true` unless a group only frees space.
+    fn adds_data(&self, group: &PlannedGroup) -> bool;
+
+    /// Starts a copy of the applied state. It writes nothing, so it works on a full disk.
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>);
 
     /// Starts to receive a copy. The caller drops the previous sink first.
@@ -234,21 +276,23 @@ pub trait Replica: Send + Sync + fmt::Debug {
     /// Returns the damaged files that have not been repaired yet (ADR 116). This call is cheap.
     fn damage(&self) -> Vec<Damage>;
 
-    /// Returns the records that a repair needs from another replica.
-    fn missing_records(&self) -> Vec<RecordRange>;
+    /// Returns whether the replica has all records. This call is cheap.
+    fn completeness(&self) -> Completeness;
+
+    /// Lists the records that another replica must send: those that a repair needs, and then those
+    /// that are missing since a snapshot.
+    fn missing_records(&self, done: ReplicaCallback<RecordFetch>);
+
+    /// Lists some of the records that belong on the disk and are only in the object tier. The replica
+    /// sends them to itself.
+    fn records_to_refill(&self, done: ReplicaCallback<RecordFetch>);
 
     /// Notes that every other replica has been asked for the missing records. Those that stay missing
     /// for several rounds become [`Engine::lost_offsets`].
     fn end_fetch_round(&self);
 
-    /// Reads about 1 MiB of a range that another replica misses, from the first record that this
-    /// replica can read. The result ends at the latest with the records that it has applied.
-    fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>);
-
-    /// Verifies and stores a result of [`Replica::export_records`], and completes with the offset at
-    /// which it ends. This replica must have applied the entries that the other one has, because the
-    /// result lacks the records that they delete.
-    fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>);
+    /// Reads the records of a request, as far as this replica has applied them and can read them.
+    fn export_records(&self, request: RecordsRequest, done: ReplicaCallback<RecordsReply>);
 
     /// Completes the accepted operations and releases the data directory. It blocks.
     fn close(&self);

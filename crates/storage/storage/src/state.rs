@@ -73,6 +73,7 @@ use crate::{epochs, ranges, removals, repair_losses, unknown_gaps};
 
 mod batch_index;
 mod capacity;
+pub mod catch_up;
 pub mod checkpoint_rows;
 mod conditions;
 mod cursors;
@@ -143,6 +144,7 @@ pub struct State<P> {
     timed_work: TimedWork,
     /// The number of extents in each data file.
     files: HashMap<u64, u32>,
+    absent: catch_up::AbsentExtents,
     /// Data files that no longer have extents.
     dead_files: Vec<u64>,
     /// Data files in which records may have become garbage.
@@ -793,26 +795,6 @@ impl<P: Location> State<P> {
         self.mark_log_dirty(id);
         for extent in removed {
             self.uncount_extent(&extent);
-        }
-    }
-
-    fn count_extent(&mut self, extent: &Extent) {
-        self.usage.extents += 1;
-        if !extent.is_evicted() {
-            *self.files.entry(extent.file).or_default() += 1;
-        }
-    }
-
-    fn uncount_extent(&mut self, extent: &Extent) {
-        self.usage.extents -= 1;
-        self.touched_files.insert(extent.file);
-        if let Some(count) = self.files.get_mut(&extent.file) {
-            *count -= 1;
-            if *count == 0 {
-                self.files.remove(&extent.file);
-                self.touched_files.remove(&extent.file);
-                self.dead_files.push(extent.file);
-            }
         }
     }
 

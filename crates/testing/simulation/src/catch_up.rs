@@ -23,18 +23,18 @@ pub(crate) async fn check(world: &World, limit: Duration) {
             let applied = Vec::from_iter(world.shards().map(|shard| applied(world, shard)));
             let text =
                 "not all replicas are in sync under load; the nodes of each shard have applied";
-            return report(world, format!("{text} {applied:?}"));
+            return world.fail(format!("{text} {applied:?}"));
         }
         sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Reports that something has not happened for which a replica must catch up. A run with a weak
-/// machine only counts that.
+/// Reports that something has not happened during the faults for which a replica must catch up. A
+/// run with a weak machine only counts that, because its data need not fit.
 pub(crate) fn report(world: &World, text: String) {
     if world.has_weak_machine {
         world.note(text);
-        world.state().counts.insert("seeds with a replica that stays behind", 1);
+        world.state().counts.insert("seeds with a replica that stays behind during the faults", 1);
     } else {
         world.fail(text);
     }

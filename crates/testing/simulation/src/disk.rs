@@ -10,17 +10,18 @@ use broker_api::ShardId;
 use bytes::Bytes;
 use consensus::simulation::{elapsed, sleep};
 use storage::replica::{
-    Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordRange, Replica, ReplicaCallback,
-    ReplicaClocks, ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
+    Completeness, Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordFetch, RecordSink,
+    RecordsReply, RecordsRequest, Replica, ReplicaCallback, ReplicaClocks, ReplicaError,
+    ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
 };
-use storage::{Damage, Engine, EngineStats, Offset};
+use storage::{Damage, Engine, EngineStats};
 use storage_journal::JournalReplica;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::clock::HOUR_MS;
 use crate::disk_space::{self, FullDiskCounter};
-use crate::tier;
 use crate::world::{EntryKind, PlantedFault, Process};
+use crate::{tier, transfers};
 
 /// The replicas compare their digests at the multiples of this index.
 const DIGEST_INTERVAL: u64 = 100;
@@ -145,6 +146,10 @@ pub(crate) fn compare_digest(replica: &JournalReplica, process: &Process, shard:
         return;
     }
     tier::check_objects(replica, process, shard);
+    // An incomplete replica is compared once it has all records.
+    if replica.completeness() != Completeness::Complete {
+        return world.count("digests of incomplete replicas");
+    }
     match replica.digest() {
         Ok((None, _)) => {}
         Ok((Some(index), digest)) => {
@@ -161,6 +166,19 @@ pub(crate) fn compare_digest(replica: &JournalReplica, process: &Process, shard:
             world.count("digests that the bucket has prevented");
         }
         Err(error) => world.fail(format!("node {node} failed to compute a digest: {error}")),
+    }
+}
+
+impl RecordSink for SimulatedReplica {
+    fn import_records(&self, records: RecordsReply, done: ReplicaCallback) {
+        self.process.world.count("fetched chunks of records");
+        transfers::on_step(&self.process, self.shard);
+        self.writer().import_records(records, self.after_sync(done));
+    }
+
+    fn commit_records(&self, done: ReplicaCallback) {
+        transfers::on_step(&self.process, self.shard);
+        self.writer().commit_records(self.after_sync(done));
     }
 }
 
@@ -273,21 +291,36 @@ impl Replica for SimulatedReplica {
         self.inner.damage()
     }
 
-    fn missing_records(&self) -> Vec<RecordRange> {
-        self.inner.missing_records()
+    fn adds_data(&self, group: &PlannedGroup) -> bool {
+        self.inner.adds_data(group)
+    }
+
+    fn completeness(&self) -> Completeness {
+        self.inner.completeness()
+    }
+
+    fn missing_records(&self, done: ReplicaCallback<RecordFetch>) {
+        self.inner.missing_records(done);
+    }
+
+    fn records_to_refill(&self, done: ReplicaCallback<RecordFetch>) {
+        self.writer().records_to_refill(done);
     }
 
     fn end_fetch_round(&self) {
         self.inner.end_fetch_round();
     }
 
-    fn export_records(&self, range: RecordRange, done: ReplicaCallback<Bytes>) {
-        self.journal().export_records(range, done);
-    }
-
-    fn import_records(&self, records: Bytes, done: ReplicaCallback<Offset>) {
-        self.process.world.count("fetched chunks of records");
-        self.writer().import_records(records, done);
+    fn export_records(&self, request: RecordsRequest, done: ReplicaCallback<RecordsReply>) {
+        let world = &self.process.world;
+        if world.state().withholds_records {
+            return done(Err(ReplicaError("the records are withheld".to_owned())));
+        }
+        // The shards are so small that a transfer would otherwise have one step.
+        let sizes: &[usize] =
+            if world.keeps_no_log { &[1 << 10] } else { &[2 << 10, 8 << 10, 64 << 10] };
+        let max_bytes = request.max_bytes.min(world.choose(sizes));
+        self.journal().export_records(RecordsRequest { max_bytes, ..request }, done);
     }
 
     fn close(&self) {
@@ -302,30 +335,50 @@ struct SlowSink {
     shard: ShardId,
 }
 
-impl SnapshotSink for SlowSink {
-    fn resume(&mut self, done: ReplicaCallback<Vec<String>>) {
-        self.process.enter();
-        self.inner.resume(done);
-    }
-
-    fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback) {
+impl SlowSink {
+    /// Prepares a call that can write. The returned callback passes its result on after some time.
+    fn begin_write(&self, done: ReplicaCallback) -> ReplicaCallback {
         let process = self.process.clone();
         process.enter();
         disk_space::assign(&process, self.shard);
-        let delayed: ReplicaCallback = Box::new(move |result| {
+        Box::new(move |result| {
             let delay = sleep(process.world.millis(0..20));
             process.spawn(async move {
                 delay.await;
                 done(result);
             });
-        });
-        self.inner.write_chunk(chunk, delayed);
+        })
+    }
+}
+
+impl RecordSink for SlowSink {
+    fn import_records(&self, records: RecordsReply, done: ReplicaCallback) {
+        self.process.world.count("staged chunks of records");
+        self.inner.import_records(records, self.begin_write(done));
+    }
+
+    fn commit_records(&self, done: ReplicaCallback) {
+        self.inner.commit_records(self.begin_write(done));
+    }
+}
+
+impl SnapshotSink for SlowSink {
+    fn write_chunk(&mut self, chunk: Bytes, done: ReplicaCallback) {
+        transfers::on_step(&self.process, self.shard);
+        let done = self.begin_write(done);
+        self.inner.write_chunk(chunk, done);
+    }
+
+    fn records_to_stage(&mut self, done: ReplicaCallback<RecordFetch>) {
+        self.process.enter();
+        self.inner.records_to_stage(done);
     }
 
     fn install(self: Box<Self>, done: ReplicaCallback) {
         self.process.enter();
         disk_space::assign(&self.process, self.shard);
         self.process.world.count("snapshots");
+        transfers::on_step(&self.process, self.shard);
         self.process.replica(self.shard, |replica| replica.appended.clear());
         self.inner.install(done);
     }

@@ -12,6 +12,7 @@
 //! faults     the injected faults
 //! slow_nodes disks and links that stay slow
 //! handovers  planned changes of leaders
+//! transfers  the loss of the leader at each step of a transfer
 //! catch_up   the check that all replicas are in sync after the faults
 //! damage     flipped bits, and the check of their repair
 //! node_changes
@@ -72,11 +73,13 @@ mod slow_nodes;
 mod standby_cluster;
 mod tasks;
 mod tier;
+mod transfers;
 mod worker;
 mod world;
 
 use allocator as _;
 pub use scenario::{
     Report, run, run_handovers, run_promotion, run_services, run_slow_nodes, run_tight,
+    run_transfers,
 };
 pub use world::PlantedFault;

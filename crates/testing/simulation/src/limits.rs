@@ -1,11 +1,18 @@
 //! The size of a machine's disk and the quality of its links.
 
+use std::time::Duration;
+
+use consensus::simulation::{sleep, spawn};
+use storage_journal::sim::SimFs;
+
 use crate::disk_space;
 use crate::world::{NODES, World};
 
 const KIB: u64 = 1 << 10;
-/// The usual size of a replica, most of which is its manifest. A snapshot needs as much again.
+/// The usual size of a replica, most of which is its manifest.
 pub(crate) const REPLICA_BYTES: u64 = 1_536 * KIB;
+/// The slowest link that carries the load of all shards.
+const SUFFICIENT_BYTES_PER_SECOND: u64 = 256 * KIB;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
@@ -37,8 +44,8 @@ pub(crate) fn choose(world: &World) {
     }
 }
 
-/// Leaves one machine too little space for a snapshot, or too little bandwidth for the load. The
-/// other machines form a quorum of each shard, so the clients must still make progress.
+/// Leaves one machine too little space for its data, or too little bandwidth for the load. The other
+/// machines form a quorum of each shard, so the clients must still make progress.
 pub(crate) fn tighten(world: &World) {
     let node = world.below(NODES);
     let mut limits = world.state().machines[node].limits;
@@ -51,4 +58,32 @@ pub(crate) fn tighten(world: &World) {
 
     world.note(format!("node {node} gets the {limits:?}"));
     world.state().machines[node].limits = limits;
+    world.state().tight_node = Some(node);
+}
+
+/// Makes the limits of the tightened machine suffice from now on. Returns `false` if they already do.
+pub(crate) fn relax(world: &World) -> bool {
+    let Some(node) = world.state().tight_node.take() else { return false };
+    spawn(keep_sufficient(world.clone(), node));
+    true
+}
+
+/// Raises the limits of a machine until they just suffice: its links carry the load, and its disk
+/// has a tenth more than the other machines need for the shards. A second copy does not fit.
+async fn keep_sufficient(world: World, node: usize) {
+    loop {
+        let largest_replica = |shard| {
+            let state = world.state();
+            let others = state.machines.iter().enumerate().filter(|(other, _)| *other != node);
+            let disks = others.filter_map(|(_, machine)| machine.replicas[shard].disk.as_ref());
+            disks.map(SimFs::used_bytes).max().unwrap_or(0) as u64
+        };
+        let needed_bytes = world.shards().map(largest_replica).sum::<u64>() * 11 / 10;
+
+        let mut limits = world.state().machines[node].limits;
+        limits.disk_bytes = limits.disk_bytes.max(needed_bytes);
+        limits.bytes_per_second = limits.bytes_per_second.max(SUFFICIENT_BYTES_PER_SECOND);
+        world.state().machines[node].limits = limits;
+        sleep(Duration::from_millis(500)).await;
+    }
 }

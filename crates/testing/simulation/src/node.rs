@@ -37,7 +37,11 @@ pub(crate) fn journal_options(world: &World) -> Options {
     Options {
         segment_bytes: world.choose(&[32, 64, 96]) << 10,
         preallocated_segments: 2,
-        retained_wal_bytes: world.choose(&[0, 64, 1_024]) << 10,
+        retained_wal_bytes: if world.keeps_no_log {
+            0
+        } else {
+            world.choose(&[0, 64, 1_024]) << 10
+        },
         tail_cache_bytes: world.choose(&[0, 8, 1_024]) << 10,
         flush_threshold_segments: world.choose(&[2, 3]),
         dedicated_file_min_bytes: world.choose(&[2, 1_024]) << 10,

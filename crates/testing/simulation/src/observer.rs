@@ -90,8 +90,10 @@ pub(crate) fn is_balanced(world: &World) -> bool {
 
 /// Observes all shards until the end of the run.
 pub(crate) async fn run(world: World) {
+    // The replica of a weak machine is in sync for moments only, and a leader can act on those.
+    let interval = if world.has_weak_machine { INTERVAL / 10 } else { INTERVAL };
     loop {
-        sleep(INTERVAL).await;
+        sleep(interval).await;
         for shard in world.shards() {
             observe(&world, shard);
             (0..NODES).for_each(|node| check_health(&world, shard, node));

@@ -8,7 +8,7 @@ use consensus::simulation::{elapsed, sleep, spawn};
 
 use crate::clock::wait_until;
 use crate::world::{NODES, World, node_name};
-use crate::{node, observer};
+use crate::{limits, node, observer};
 
 /// The node on which a cluster is founded.
 pub(crate) const FOUNDER: usize = 0;
@@ -109,7 +109,7 @@ pub(crate) async fn remove(world: &World, node: usize) -> bool {
         }
     };
 
-    let end = elapsed() + REMOVAL_LIMIT;
+    let mut end = elapsed() + REMOVAL_LIMIT;
     while elapsed() < end {
         match execute(world, operation.clone()).await {
             Ok(()) => return true,
@@ -120,6 +120,10 @@ pub(crate) async fn remove(world: &World, node: usize) -> bool {
             Err(
                 OperationError::NoLeader | OperationError::Pending(_) | OperationError::Failed(_),
             ) => sleep(INTERVAL).await,
+        }
+        // The removal rightly waits for a successor that cannot catch up.
+        if elapsed() >= end && limits::relax(world) {
+            end = elapsed() + REMOVAL_LIMIT;
         }
     }
     world.fail(format!("the removal of node {node} has not ended"));

@@ -15,7 +15,7 @@ use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, Process, World};
 use crate::{
     catch_up, clients, disk, faults, handovers, limits, observer, operator, promotion, random,
-    slow_nodes, tier,
+    slow_nodes, tier, transfers,
 };
 
 /// New faults begin for this long.
@@ -63,13 +63,27 @@ pub fn run(seed: u64, planted: Option<PlantedFault>) -> Report {
     report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
 }
 
-/// Like [`run`], with one machine whose limits can keep its replicas from catching up.
+/// Like [`run`], with one machine whose limits can keep its replicas from catching up during the
+/// faults. Afterwards they only just suffice.
 pub fn run_tight(seed: u64) -> Report {
     let world = World::new(seed, None).with_weak_machine().with_tier_of(seed);
     limits::choose(&world);
     let faults = async {
         limits::tighten(&world);
         random_faults(&world, seed).await;
+        limits::relax(&world);
+    };
+    report(&world, || simulation::run(seed, scenario(&world, faults)))
+}
+
+/// Like [`run`], with the loss of a leader during a transfer instead of the random faults.
+pub fn run_transfers(seed: u64) -> Report {
+    let world = World::new(seed, None).with_transfers().with_tier_of(seed);
+    limits::choose(&world);
+    let faults = async {
+        if let Err(failure) = transfers::interrupt(&world, seed).await {
+            world.fail(failure);
+        }
     };
     report(&world, || simulation::run(seed, scenario(&world, faults)))
 }
@@ -199,11 +213,11 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
     world.state().is_writing = false;
     // The balancer waits for the end of a drain, and then moves one replica at a time.
     if !wait_until(RECOVERY_LIMIT * 2, || observer::is_balanced(world)).await {
-        catch_up::report(world, "the replicas of the data shards are not balanced".to_owned());
+        world.fail("the replicas of the data shards are not balanced".to_owned());
     }
     for shard in world.shards() {
         if !wait_until(RECOVERY_LIMIT, || has_converged(world, shard)).await {
-            catch_up::report(world, format!("the replicas of {shard:?} have not converged"));
+            world.fail(format!("the replicas of {shard:?} have not converged"));
         }
         compare_digests(world, shard);
     }

@@ -26,6 +26,7 @@ use crate::bucket::Bucket;
 use crate::clock::{Reading, timeout};
 use crate::limits::Limits;
 use crate::link::Link;
+use crate::transfers::Trigger;
 
 /// The number of voters of a shard.
 pub(crate) const REPLICAS: usize = 3;
@@ -336,6 +337,11 @@ pub(crate) struct State {
     pub(crate) counts: BTreeMap<&'static str, u64>,
     /// The only node whose clock can step forward. The clocks of a majority must not overstate a downtime.
     pub(crate) fast_node: usize,
+    /// The node whose limits are too tight for its replicas.
+    pub(crate) tight_node: Option<usize>,
+    pub(crate) trigger: Option<Trigger>,
+    /// `true` while no replica answers a request for records.
+    pub(crate) withholds_records: bool,
     /// `true` while leaders change only by planned handovers.
     pub(crate) has_only_handovers: bool,
     /// `true` while an operator takes a node or its role away, which can leave a shard with two voters.
@@ -361,8 +367,10 @@ pub(crate) struct World {
     pub(crate) tenant_home: Option<ShardId>,
     /// `true` if the kernels run mailboxes and edge sync.
     pub(crate) has_services: bool,
-    /// `true` if the limits of one machine can keep its replicas from catching up.
+    /// `true` if the limits of one machine can keep its replicas from catching up during the faults.
     pub(crate) has_weak_machine: bool,
+    /// `true` if the replicas purge their entries even if another one lacks them.
+    pub(crate) keeps_no_log: bool,
     /// The bucket of the object tier, if the cluster has one.
     pub(crate) bucket: Option<Arc<Bucket>>,
     /// The description of the cluster, which all nodes share.
@@ -386,6 +394,9 @@ impl World {
             failures: Vec::new(),
             counts: BTreeMap::new(),
             fast_node: 0,
+            tight_node: None,
+            trigger: None,
+            withholds_records: false,
             has_only_handovers: false,
             is_node_leaving: false,
             is_healed: false,
@@ -426,6 +437,7 @@ impl World {
             tenant_home,
             has_services: false,
             has_weak_machine: false,
+            keeps_no_log: false,
             bucket: None,
             topology,
         }
@@ -439,6 +451,11 @@ impl World {
 
     pub(crate) fn with_weak_machine(self) -> Self {
         Self { has_weak_machine: true, ..self }
+    }
+
+    /// Makes a node that returns need a snapshot, and gives it the time to return.
+    pub(crate) fn with_transfers(self) -> Self {
+        Self { keeps_no_log: true, replace_after: Duration::from_secs(40), ..self }
     }
 
     /// Adds an object tier to some seeds without a planted fault.

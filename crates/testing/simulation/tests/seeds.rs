@@ -2,7 +2,9 @@
 #![cfg(target_os = "linux")]
 
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
-use simulation::{PlantedFault, run, run_handovers, run_promotion, run_services, run_tight};
+use simulation::{
+    PlantedFault, run, run_handovers, run_promotion, run_services, run_tight, run_transfers,
+};
 
 /// The situations that the seeds must reach.
 const COVERAGE: &[&str] = &[
@@ -98,6 +100,19 @@ fn planned_handovers_disconnect_nobody() {
 #[test]
 fn weak_machine_breaks_no_guarantee() {
     assert_eq!(run_tight(0).findings(), [""; 0]);
+}
+
+/// `make simulate` runs more seeds.
+#[test]
+fn shard_survives_the_loss_of_its_leader_beside_an_incomplete_replica() {
+    for seed in 0..12 {
+        let report = run_transfers(seed);
+        assert_eq!(report.findings(), [""; 0], "seed {seed}");
+        if report.counts.contains_key("leaders removed beside an incomplete replica") {
+            return;
+        }
+    }
+    panic!("no seed has removed the leader while the replica was incomplete");
 }
 
 /// Asserts that the history checker reports one of the guarantees for one of the first seeds.

@@ -65,9 +65,9 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
     out.counter("cluster_leader_changes_total", help, node.leader_changes)?;
     let help = "Connections to the cluster port that were rejected.";
     out.counter("cluster_rejected_connections_total", help, node.rejected_connections)?;
-    let help = "Full copies of the data that were sent.";
+    let help = "Snapshots of the state that were sent.";
     out.counter("cluster_snapshots_sent_total", help, node.snapshots_sent)?;
-    let help = "Full copies of the data that were received.";
+    let help = "Snapshots of the state that were received.";
     out.counter("cluster_snapshots_received_total", help, node.snapshots_received)?;
     let help = "Bytes sent for replication.";
     out.counter("cluster_replication_sent_bytes_total", help, node.bytes_sent)?;

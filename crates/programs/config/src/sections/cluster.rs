@@ -55,9 +55,9 @@ section! {
         /// Time without a heartbeat after which a node starts an election. Each node waits a random
         /// time of up to twice this value. It is at least two heartbeat intervals.
         pub election_timeout: ConfigDuration = ConfigDuration(500),
-        /// Size of the log that is kept for replicas that are behind. One that needs more gets a
-        /// full copy. It applies to each shard. `none` selects a tenth of the disk for shard 1, and
-        /// a fiftieth for every other shard.
+        /// Size of the log that is kept for replicas that are behind. One that needs more gets the
+        /// state, and fetches the records that it lacks. It applies to each shard. `none` selects a
+        /// tenth of the disk for shard 1, and a fiftieth for every other shard.
         pub retained_log_bytes: OptionalLimit<ByteSize> = OptionalLimit(None),
         /// Least number of data shards. Several are a preview, and a cluster that has used them
         /// cannot return to one.

@@ -9,7 +9,7 @@ use admin_api::ClusterReplica;
 use broker_api::{
     ClusterNode, NodeEndpoint, ReplicaKind, ShardId, ShardNodes, ShardReplica, Topology,
 };
-use cluster::{ClusterState, ClusterView, NodeView, ReplicaRole, ShardMember, ShardView};
+use cluster::{CatchUp, ClusterState, ClusterView, NodeView, ReplicaRole, ShardMember, ShardView};
 
 use super::messages::Announcement;
 use crate::monitor::{AlarmKind, AlarmSample};
@@ -250,7 +250,29 @@ pub fn describe(view: &ClusterView, local_node: &str, id: Option<String>) -> adm
         nodes,
         shards: view.shards.iter().map(|shard| describe_shard(view, shard)).collect(),
         critical_zones: cluster::critical_zones(view),
+        catching_up: describe_catch_ups(view),
     }
+}
+
+/// Returns the nodes whose replicas of a shard lack records. The last report of an offline node is
+/// outdated, and is left out.
+fn catch_ups(view: &ClusterView, shard: u16) -> impl Iterator<Item = (&String, CatchUp)> {
+    let online = view.nodes.iter().filter(|node| node.is_online);
+    online.filter_map(move |node| Some((&node.name, node.catch_up_of(shard)?)))
+}
+
+fn describe_catch_ups(view: &ClusterView) -> Vec<admin_api::ClusterCatchUp> {
+    let of_shard = |shard| {
+        catch_ups(view, shard).map(move |(node, catch_up)| admin_api::ClusterCatchUp {
+            shard,
+            node: node.clone(),
+            remaining_bytes: catch_up.remaining_bytes,
+            remaining_ms: catch_up.remaining_ms,
+            blocks_shard: catch_up.blocks_shard,
+        })
+    };
+    let shards = [0].into_iter().chain(view.shards.iter().map(|shard| shard.id));
+    shards.flat_map(of_shard).collect()
 }
 
 fn describe_shard(view: &ClusterView, shard: &ShardView) -> admin_api::ClusterShard {
@@ -291,7 +313,27 @@ fn join(problems: impl Iterator<Item = String>) -> Option<String> {
     problems.reduce(|all, one| format!("{all}; {one}"))
 }
 
-fn describe_lag(lag: Option<u64>) -> String {
+fn describe_seconds(seconds: u64) -> String {
+    match seconds {
+        ..120 => format!("{seconds} seconds"),
+        _ => format!("{} minutes", (seconds + 30) / 60),
+    }
+}
+
+fn describe_progress(catch_up: CatchUp) -> String {
+    let size = format!("{} MiB left", catch_up.remaining_bytes.div_ceil(1 << 20));
+    match catch_up.remaining_ms {
+        Some(ms) => format!("{size}, about {}", describe_seconds(ms.div_ceil(1000))),
+        None => size,
+    }
+}
+
+/// Gives the reason why a replica is not in sync.
+fn describe_lag(lag: Option<u64>, catch_up: Option<CatchUp>) -> String {
+    // A replica that lacks records usually has all entries.
+    if let Some(catch_up) = catch_up {
+        return format!("is fetching the records that it lacks ({})", describe_progress(catch_up));
+    }
     match lag {
         Some(0) => "answers the leader too slowly".to_owned(),
         Some(entries) => format!("is {entries} entries behind"),
@@ -302,14 +344,27 @@ fn describe_lag(lag: Option<u64>) -> String {
 /// Describes a node's replica of shard 0, if it is behind although the node is online.
 fn lagging_node(node: &NodeView) -> Option<String> {
     let is_behind = node.is_online && !node.is_in_sync && node.replica != ReplicaRole::None;
-    is_behind.then(|| format!("node {} {}", node.name, describe_lag(node.lag)))
+    is_behind.then(|| format!("node {} {}", node.name, describe_lag(node.lag, node.catch_up)))
+}
+
+/// Describes a shard that has a quorum, and has no leader only because the elected replica lacks
+/// records. The operator must not take that for a lost quorum.
+fn waiting_shard(view: &ClusterView, shard: u16) -> Option<String> {
+    let (node, catch_up) = catch_ups(view, shard).find(|(_, catch_up)| catch_up.blocks_shard)?;
+    Some(format!(
+        "shard {shard} has a quorum, and waits until node {node} has fetched the records that it \
+         lacks ({}); it then continues by itself, so keep its nodes running",
+        describe_progress(catch_up)
+    ))
 }
 
 /// Describes the data shards that have no leader.
 fn leaderless_shards(view: &ClusterView) -> Option<String> {
     let leaderless = view.shards.iter().filter(|shard| shard.leader.is_none());
     join(leaderless.map(|ShardView { id, planned, .. }| {
-        format!("shard {id} has no leader; it needs a majority of [{}]", planned.join(", "))
+        waiting_shard(view, *id).unwrap_or_else(|| {
+            format!("shard {id} has no leader; it needs a majority of [{}]", planned.join(", "))
+        })
     }))
 }
 
@@ -317,11 +372,17 @@ fn leaderless_shards(view: &ClusterView) -> Option<String> {
 fn lagging_shards(view: &ClusterView) -> Option<String> {
     let led = view.shards.iter().filter(|shard| shard.leader.is_some());
     let members = led.flat_map(|shard| shard.members.iter().map(|member| (shard.id, member)));
-    let is_online = |name: &str| view.node(name).is_some_and(|node| node.is_online);
-    let behind = members.filter(|(_, member)| !member.is_in_sync && is_online(&member.node));
-    join(behind.map(|(id, ShardMember { node, lag, .. })| {
-        format!("shard {id} on node {node} {}", describe_lag(*lag))
-    }))
+    let describe = |(id, member): (u16, &ShardMember)| {
+        let node = view.node(&member.node).filter(|node| node.is_online)?;
+        let reason = describe_lag(member.lag, node.catch_up_of(id));
+        Some(format!("shard {id} on node {} {reason}", node.name))
+    };
+    let behind = members.filter(|(_, member)| !member.is_in_sync);
+    let mut problems: Vec<_> = behind.filter_map(describe).collect();
+
+    // A node with a new disk is a member twice until it has caught up.
+    problems.dedup();
+    join(problems.into_iter())
 }
 
 /// Returns the sample of the alarm for the entries that this node has possibly dropped.
@@ -369,7 +430,8 @@ impl AlarmSampler {
         };
 
         let no_leader = matches!(view.state, ClusterState::NoLeader).then(|| {
-            "this node has no leader; if that lasts, start or reconnect a majority of the meta nodes".to_owned()
+            let advice = "if that lasts, start or reconnect a majority of the meta nodes";
+            waiting_shard(view, 0).unwrap_or_else(|| format!("this node has no leader; {advice}"))
         });
         let offline = node_problems(|node| {
             (!node.is_online).then(|| format!("node {} is offline", node.name))
@@ -414,14 +476,58 @@ fn describe_clock(node: &NodeView) -> Option<String> {
     if !node.is_online || node.clock_skew_secs == 0 {
         return None;
     }
-    let distance = match node.clock_skew_secs.unsigned_abs() {
-        seconds @ ..120 => format!("{seconds} seconds"),
-        seconds => format!("{} minutes", (seconds + 30) / 60),
-    };
+    let distance = describe_seconds(node.clock_skew_secs.unsigned_abs());
     let direction = if node.clock_skew_secs < 0 { "behind" } else { "ahead of" };
     Some(format!(
         "the system clock of node {} is {distance} {direction} the other nodes; correct it, and \
          check its time synchronization",
         node.name
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Node "a" lacks records of shard 1, and is its member twice, as after the loss of its disk.
+    fn catching_up(leader: Option<&str>, blocks_shard: bool) -> ClusterView {
+        let catch_up =
+            CatchUp { remaining_bytes: 3 << 20, remaining_ms: Some(600_000), blocks_shard };
+        let mut replica = cluster::ReplicaReport::default();
+        replica.shard = 1;
+        replica.catch_up = Some(catch_up);
+        let name = "a".to_owned();
+        let node = NodeView { name, is_online: true, replicas: vec![replica], ..<_>::default() };
+
+        let mut member = ShardMember::default();
+        member.node.clone_from(&node.name);
+        let mut shard = ShardView::default();
+        shard.id = 1;
+        shard.leader = leader.map(str::to_owned);
+        shard.members = vec![member; 2];
+        ClusterView { nodes: vec![node], shards: vec![shard], ..ClusterView::default() }
+    }
+
+    #[test]
+    fn lag_alarm_gives_the_progress_of_a_replica_that_lacks_records() {
+        let expected = "shard 1 on node a is fetching the records that it lacks (3 MiB left, about 10 minutes)";
+        assert_eq!(lagging_shards(&catching_up(Some("b"), false)).unwrap(), expected);
+    }
+
+    #[test]
+    fn shard_that_waits_for_records_is_not_described_as_lacking_a_majority() {
+        let problem = |blocks_shard| leaderless_shards(&catching_up(None, blocks_shard)).unwrap();
+        assert!(problem(true).starts_with("shard 1 has a quorum, and waits until node a"));
+        assert!(problem(false).contains("it needs a majority"));
+    }
+
+    #[test]
+    fn status_has_the_missing_bytes_of_online_nodes_without_a_leader() {
+        let mut view = catching_up(None, false);
+        let listed = describe_catch_ups(&view);
+        assert_eq!((listed[0].shard, listed[0].remaining_bytes), (1, 3 << 20));
+
+        view.nodes[0].is_online = false;
+        assert!(describe_catch_ups(&view).is_empty());
+    }
 }

@@ -59,9 +59,9 @@ pub enum AlarmKind {
     QuorumLost,
     /// A node of the cluster does not report to the leader.
     NodeOffline,
-    /// A replica is far behind the leader.
+    /// A replica is far behind the leader, or is fetching records.
     ReplicaLag,
-    /// The disk of a replica is full or has failed, or its node was not admitted.
+    /// A replica has a full or failed disk, fails to fetch records, or was not admitted.
     ReplicaFault,
     /// A data shard has no leader that this node knows.
     ShardLeader,

@@ -97,20 +97,29 @@ fn node_json(address: &str, node: &Result<NodeStatus, String>) -> Value {
             "address": address,
             "name": node.name,
             "lag_seconds": lag_seconds(node),
+            "remaining_bytes": node.remaining_bytes,
             "fault": node.fault,
         }),
-        Err(fault) => {
-            json!({"address": address, "name": null, "lag_seconds": null, "fault": fault})
-        }
+        Err(fault) => json!({
+            "address": address,
+            "name": null,
+            "lag_seconds": null,
+            "remaining_bytes": null,
+            "fault": fault,
+        }),
     }
 }
 
 fn node_text(node: &NodeStatus) -> String {
     let name = &node.name;
     let fault = if node.fault.is_some() { ", and has a fault" } else { "" };
+    let remaining = match node.remaining_bytes.div_ceil(1 << 20) {
+        0 => String::new(),
+        mebibytes => format!(", with {mebibytes} MiB left to copy"),
+    };
     match lag_seconds(node) {
-        Some(lag) => format!("{name} is {lag:.1} seconds behind{fault}"),
-        None => format!("{name} has no complete copy yet{fault}"),
+        Some(lag) => format!("{name} is {lag:.1} seconds behind{remaining}{fault}"),
+        None => format!("{name} has no complete copy yet{remaining}{fault}"),
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) enum StorageCommand {
     /// Quarantine corrupt, truncated and missing data, so that the server can start without it.
     Repair(DataDirArgs),
     /// Turn the directory of a cluster node into that of a single node, after the quorum is lost.
-    Detach(ConfigArgs),
+    Detach(DetachArgs),
     /// Print records, or rows of a table.
     Dump(dump::DumpArgs),
 }
@@ -49,6 +49,15 @@ pub(super) struct DataDirArgs {
     config: ConfigArgs,
     #[command(flatten)]
     format: FormatArgs,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct DetachArgs {
+    #[command(flatten)]
+    config: ConfigArgs,
+    /// Detach a replica that has not caught up, and lose the records that it lacks.
+    #[arg(long)]
+    accept_missing_records: bool,
 }
 
 #[derive(Clone, Copy, Debug, Args)]
@@ -99,7 +108,7 @@ pub(super) fn run(verb: StorageCommand, sections: &[ProtocolSection]) -> ExitCod
         StorageCommand::Repair(DataDirArgs { config, format }) => {
             repair::run(config, sections, format, &mut out)
         }
-        StorageCommand::Detach(config) => repair::detach(config, sections, &mut out),
+        StorageCommand::Detach(args) => repair::detach(args, sections, &mut out),
         StorageCommand::Dump(args) => {
             let (config, args) = args.split();
             // A dump can be larger than the memory.
@@ -176,12 +185,21 @@ fn verify(
                 if intact { "ok" } else { "CORRUPT" },
                 report.durable_lsn,
             )?;
+            write_missing(report.missing_bytes, out)?;
             for file in &report.leftovers {
                 writeln!(out, "not verified, because recovery does not need it: {file}")?;
             }
         }
     }
     Ok(intact)
+}
+
+/// Prints a line about the records that a replica has yet to fetch, if there are any.
+fn write_missing(bytes: u64, out: &mut impl Write) -> io::Result<()> {
+    if bytes == 0 {
+        return Ok(());
+    }
+    writeln!(out, "incomplete: this replica had not caught up, and lacks {bytes} bytes of records")
 }
 
 fn report_json(report: &VerifyReport) -> Value {
@@ -195,6 +213,7 @@ fn report_json(report: &VerifyReport) -> Value {
         "data_files": report.data_files,
         "state_tables": report.tables,
         "bytes_read": report.bytes,
+        "missing_bytes": report.missing_bytes,
         "leftovers": report.leftovers,
     })
 }

@@ -226,6 +226,11 @@ impl ExtentQueries<'_> {
         extent: &Extent,
         query: impl FnOnce(&data_file::ExtentReader<'_>) -> Result<T, DataFileError>,
     ) -> Result<T, FetchError> {
+        if extent.is_missing() {
+            let reason = "this replica has not received them from the other replicas yet";
+            return Err(read_failure(|| reason.to_owned()));
+        }
+
         let mut opened = self.open_extent(extent);
         if self.damage.is_some() && opened.as_ref().is_err_and(DataFileError::is_damage) {
             // Try again, because a failure counts as damage only if it repeats.

@@ -196,6 +196,15 @@ pub struct Entry<'a> {
     pub bytes: &'a [u8],
 }
 
+impl<'a> Entry<'a> {
+    /// Describes a batch of another file without a change.
+    pub(crate) fn of(log: LogId, batch: &'a FlushedBatch) -> Self {
+        let FlushedBatch { base, last, max_timestamp_ms, appended_ms, .. } = *batch;
+        let FlushedBatch { subjects, bytes, .. } = batch;
+        Self { log, base, last, max_timestamp_ms, appended_ms, subjects, bytes }
+    }
+}
+
 /// The directory entry of an extent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExtentMeta {

@@ -1,6 +1,7 @@
 //! Unique ids for data files and state tables.
 
-use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::{fmt, io};
 
 /// A file id, made of the directory's boot counter and a sequence number within that boot.
 ///
@@ -38,6 +39,34 @@ impl FileId {
 impl fmt::Display for FileId {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "{:0DIGITS$}", self.0)
+    }
+}
+
+/// Assigns the file ids of one open directory.
+#[derive(Debug, Default)]
+pub(crate) struct FileIds {
+    /// The boot counter, or 0 until it has been recorded in the manifest.
+    boot: AtomicU32,
+    sequence: AtomicU32,
+}
+
+impl FileIds {
+    pub(crate) fn has_boot(&self) -> bool {
+        self.boot.load(Ordering::Acquire) > 0
+    }
+
+    /// Sets the boot counter, which must be durable.
+    pub(crate) fn set_boot(&self, boot: u32) {
+        debug_assert!(boot > 0 && !self.has_boot(), "a directory gets one boot counter per start");
+        self.boot.store(boot, Ordering::Release);
+    }
+
+    /// Returns a new id. It fails before [`Self::set_boot`].
+    pub(crate) fn next(&self) -> io::Result<FileId> {
+        match self.boot.load(Ordering::Acquire) {
+            0 => Err(io::Error::other("the manifest cannot be written; check the disk")),
+            boot => Ok(FileId::new(boot, self.sequence.fetch_add(1, Ordering::Relaxed) + 1)),
+        }
     }
 }
 

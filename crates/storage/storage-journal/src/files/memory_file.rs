@@ -1,4 +1,4 @@
-//! The buffer in which a pack is built before its upload.
+//! The buffer for a pack before its upload, or for the changed rows of a snapshot.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,8 +16,9 @@ impl MemoryFile {
 }
 
 impl VfsFile for MemoryFile {
-    fn pread(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
-        Err(io::ErrorKind::Unsupported.into())
+    fn pread(&self, buffer: &mut [u8], position: u64) -> io::Result<usize> {
+        let content = self.content();
+        io::Read::read(&mut content.get(position as usize..).unwrap_or_default(), buffer)
     }
 
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {

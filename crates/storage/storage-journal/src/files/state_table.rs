@@ -42,10 +42,12 @@ mod write;
 
 pub(crate) use copy::{copy_damage, copy_name, ensure_copy, is_copy, restore_from_copy};
 pub use layout::{KEY_BYTES_MAX, ReadError, TableCorruption, VALUE_BYTES_MAX, name};
+pub(crate) use merge::merged_from;
 pub use merge::{Merged, Tombstones, merge, merged};
 pub use read::{Entries, Table, verify};
 pub(crate) use salvage::salvage;
 pub use write::{TableStats, write};
+pub(crate) use write::{Writer, in_memory};
 
 use bytes::Bytes;
 

@@ -382,17 +382,6 @@ pub(crate) fn extent_key(log: LogId, last: Offset) -> [u8; 16] {
     (u128::from(log.0) << 64 | u128::from(last)).to_be_bytes()
 }
 
-/// Returns the part of an extent that lies in a range, with an estimate of its size.
-pub(crate) fn part_of(extent: &Extent, range: &Range<Offset>) -> Option<Extent> {
-    let base = extent.base.max(range.start);
-    let last = extent.last.min(range.end.checked_sub(1)?);
-    let offsets = u128::from(last.checked_sub(base)? + 1);
-    let all_offsets = u128::from(extent.last - extent.base + 1);
-    let share = |bytes: u32| (u128::from(bytes) * offsets).div_ceil(all_offsets) as u32;
-    let compressed_bytes = share(extent.compressed_bytes);
-    Some(Extent { base, last, bytes: share(extent.bytes), compressed_bytes, ..*extent })
-}
-
 impl ObjectExtent {
     pub(crate) fn object(&self, epoch: TierEpoch) -> ObjectInfo {
         let (place, pack) = epoch.locate(self.extent.file, self.link);

@@ -140,6 +140,13 @@ impl Contents {
         &self.scan.corruptions
     }
 
+    /// Returns the size of the records that a replica has yet to fetch, before compression.
+    pub fn missing_bytes(&self) -> u64 {
+        let absent = self.read_state.state().absent_extents();
+        // A missing extent without bytes still makes the replica incomplete.
+        absent.missing_bytes.max(absent.missing)
+    }
+
     /// Returns all logs, ordered by id.
     pub fn logs(&self) -> Vec<LogSummary> {
         let state = self.read_state.state();

@@ -29,6 +29,8 @@ pub struct Inventory {
     pub data_files: Vec<DataFileSummary>,
     /// The logs.
     pub logs: Vec<LogSummary>,
+    /// See [`Contents::missing_bytes`].
+    pub missing_bytes: u64,
     /// The name and row count of each key-value table.
     pub rows: Vec<(String, usize)>,
     /// Unreferenced files, which the next startup does not need.
@@ -105,6 +107,7 @@ impl DataDir {
             pool: self.pool(&names),
             manifest: content.map(ManifestSummary::of),
             logs: contents.logs(),
+            missing_bytes: contents.missing_bytes(),
             rows: contents.tables(),
             leftovers: leftovers(&names, content),
             corruptions: contents.scan.corruptions.clone(),

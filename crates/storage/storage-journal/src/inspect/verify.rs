@@ -30,6 +30,8 @@ pub struct VerifyReport {
     pub data_files: u64,
     /// The number of bytes that were verified.
     pub bytes: u64,
+    /// See [`Contents::missing_bytes`]. These records are not corrupt.
+    pub missing_bytes: u64,
     /// Unreferenced files, which were not verified.
     pub leftovers: Vec<String>,
 }
@@ -198,6 +200,8 @@ impl DataDir {
 
         match self.contents() {
             Ok(contents) => {
+                report.missing_bytes = contents.missing_bytes();
+
                 // Loading has replayed the WAL, while `verify` has only read it. Add the
                 // corruptions that only the replay has found.
                 let mut unreported = contents.corruptions().to_vec();
@@ -231,7 +235,7 @@ impl Contents {
     fn verify_extents(&self, corruptions: &mut Vec<Corruption>) {
         let state = self.read_state.state();
         for log in state.logs() {
-            for extent in state.extents(log).into_iter().filter(|extent| !extent.is_evicted()) {
+            for extent in state.extents(log).into_iter().filter(storage::state::Extent::is_local) {
                 let id = FileId(extent.file);
                 let data_file = self.data_file(id);
                 let directory =

@@ -137,11 +137,7 @@ impl Deadlines {
             self.add_erasure(limit_ms.unwrap_or(NO_OWN_LIMIT), since_ms);
         }
         if work.is_erasure_requested {
-            // Backdate the erasure by half of its limit, so that its pass starts at once.
-            self.add_erasure(
-                NO_OWN_LIMIT,
-                now_ms.saturating_sub_unsigned(self.erase_within_ms / 2),
-            );
+            self.erase_now(now_ms);
         }
 
         if state.take_flush_request() {
@@ -156,6 +152,12 @@ impl Deadlines {
             let limit_ms = shortest_ms.max(TimeLimit::MIN_MS);
             self.add(Task { limit_ms, is_erasure: false }, since_ms);
         }
+    }
+
+    /// Makes an erasure of all logs due.
+    pub(super) fn erase_now(&mut self, now_ms: i64) {
+        // Backdate the erasure by half of its limit, so that its pass starts at once.
+        self.add_erasure(NO_OWN_LIMIT, now_ms.saturating_sub_unsigned(self.erase_within_ms / 2));
     }
 
     /// Makes an upload due. Without an object tier, it only flushes the WAL.

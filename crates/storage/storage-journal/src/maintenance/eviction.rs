@@ -21,7 +21,7 @@ use crate::fs::vfs::DiskSpace;
 use crate::maintenance::merge;
 use crate::manifest::ManifestState;
 use crate::read_state::{ReadState, object_extents};
-use crate::tier::{ObjectTier, PendingRange};
+use crate::tier::{ObjectTest, ObjectTier, PendingRange};
 use crate::wal::BatchLocation;
 
 /// A pass that takes longer than this is followed by a pause of [`PAUSE_FACTOR`] times its length.
@@ -43,6 +43,36 @@ enum ObjectCheck {
 pub(super) fn excess(tier: &ObjectTier, space: Option<DiskSpace>) -> u64 {
     let Some(DiskSpace { total, available, .. }) = space else { return 0 };
     total.saturating_sub(available).saturating_sub(total / 100 * tier.options.max_disk_percent)
+}
+
+/// The limits beyond which the uploaded records of a log leave the disk.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LocalRetention {
+    max_age_ms: Option<u64>,
+    max_bytes: Option<u64>,
+}
+
+impl LocalRetention {
+    pub(super) fn of(state: &State<BatchLocation>, tier: &ObjectTier, log: LogId) -> Self {
+        let policy = state.retention(log).unwrap_or_default();
+        let max_age_ms = policy.local_max_age_ms.or(tier.options.local_max_age_ms);
+        Self { max_age_ms, max_bytes: policy.local_max_bytes }
+    }
+
+    /// Returns `true` if an extent is beyond a limit. `newer_bytes` is the size of the log after it.
+    pub(super) fn excludes(
+        self,
+        extent: &Extent,
+        clock_ms: i64,
+        newer_bytes: impl FnOnce() -> u64,
+    ) -> bool {
+        self.max_age_ms.is_some_and(|max| age_ms(extent, clock_ms) >= max)
+            || self.max_bytes.is_some_and(|max| newer_bytes() >= max)
+    }
+}
+
+fn age_ms(extent: &Extent, clock_ms: i64) -> u64 {
+    u64::try_from(clock_ms.saturating_sub(extent.appended_ms)).unwrap_or(0)
 }
 
 /// What a pass has found.
@@ -230,7 +260,8 @@ fn is_safe_to_evict(
         if check == ObjectCheck::Confirmed
             && let Some(Ok(epoch)) = epoch
         {
-            tier.lost().confirm(&*tier.store, id, &part.object(epoch))
+            // A node that never reaches the store has only its own copy.
+            tier.lost().test(&*tier.store, id, &part.object(epoch), || {}) == ObjectTest::Readable
         } else {
             !tier.lost().contains(id)
         }
@@ -246,21 +277,22 @@ fn examine(
     log: LogId,
     findings: &mut Findings,
 ) {
-    let policy = state.retention(log).unwrap_or_default();
-    let max_age_ms = policy.local_max_age_ms.or(tier.options.local_max_age_ms);
-    let max_bytes = policy.local_max_bytes;
+    let retention = LocalRetention::of(state, tier, log);
     // The extents come oldest first. This is the size of the log after the current extent.
     let mut newer_bytes = state.log_bytes(log);
 
     for extent in state.extents(log) {
         newer_bytes = newer_bytes.saturating_sub(extent.bytes.into());
-        if extent.is_evicted() {
+        // Logs are uploaded in order, so the upload waits for records that this replica lacks.
+        if extent.is_missing() && first_not_uploaded(state, log, &extent).is_some() {
+            return;
+        }
+        if !extent.is_local() {
             continue;
         }
 
-        let age_ms = u64::try_from(clock_ms.saturating_sub(extent.appended_ms)).unwrap_or(0);
-        if let Some(first) = first_missing(state, log, &extent) {
-            findings.backlog_age_ms = findings.backlog_age_ms.max(age_ms);
+        if let Some(first) = first_not_uploaded(state, log, &extent) {
+            findings.backlog_age_ms = findings.backlog_age_ms.max(age_ms(&extent, clock_ms));
             findings.backlog_bytes += u64::from(extent.bytes);
             // The backlog has one range per log, from its first record that is not uploaded.
             match findings.backlog.last_mut().filter(|range| range.log == log) {
@@ -272,15 +304,14 @@ fn examine(
             continue;
         }
 
-        let is_expired = max_age_ms.is_some_and(|max| age_ms >= max)
-            || max_bytes.is_some_and(|max| newer_bytes >= max);
+        let is_expired = retention.excludes(&extent, clock_ms, || newer_bytes);
         let list = if is_expired { &mut findings.expired } else { &mut findings.retained };
         list.push((log, extent));
     }
 }
 
 /// Returns the offset from which an extent has live records that are in no object, if it has any.
-fn first_missing(state: &State<BatchLocation>, log: LogId, extent: &Extent) -> Option<Offset> {
+fn first_not_uploaded(state: &State<BatchLocation>, log: LogId, extent: &Extent) -> Option<Offset> {
     let mut from = extent.base;
     for found in object_extents(state, log, extent.base) {
         let Ok(found) = found else { return Some(from) };

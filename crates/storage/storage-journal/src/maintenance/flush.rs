@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use storage::state::query::FetchError;
-use storage::state::{Extent, FlushCandidate};
+use storage::state::{Extent, FlushCandidate, State};
 use storage::{LogId, Offset};
 
 use crate::files::FileId;
@@ -33,13 +33,35 @@ const WRITE_BATCHES: usize = 100;
 pub(super) const EXTENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Consecutive batches of one log that become one extent. A flush can have a million ranges.
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FlushRange {
     pub(crate) log: LogId,
     base: Offset,
     last: Offset,
     pub(crate) bytes: u64,
     pub(crate) batches: u64,
+}
+
+impl FlushRange {
+    pub(super) fn has_live_records(&self, state: &State<BatchLocation>) -> bool {
+        state.live_in(self.log, self.base, self.last) > 0
+    }
+
+    /// Returns the parts of ranges without the damaged records. The parts keep the sizes of the whole.
+    pub(super) fn split_around(ranges: &[Self], damaged: &Skipped) -> Vec<Self> {
+        let mut by_log = BTreeMap::<LogId, Vec<_>>::new();
+        for (log, offsets) in damaged {
+            storage::ranges::add(by_log.entry(*log).or_default(), offsets.clone());
+        }
+
+        let mut parts = Vec::new();
+        for range in ranges {
+            let damaged = by_log.get(&range.log).map_or(&[][..], Vec::as_slice);
+            let intact = storage::ranges::gaps(&(range.base..range.last + 1), damaged).into_iter();
+            parts.extend(intact.map(|it| Self { base: it.start, last: it.end - 1, ..*range }));
+        }
+        parts
+    }
 }
 
 /// The damaged records that a flush or merge has left out.
@@ -155,9 +177,17 @@ pub(crate) fn plan(
     segment_id: u32,
     dedicated_min_bytes: u64,
 ) -> Vec<(DataFileKind, Vec<FlushRange>)> {
+    assign_ranges(flush_ranges(read_state, segment_id), dedicated_min_bytes)
+}
+
+/// Returns the files for some ranges. See [`assign_files`].
+pub(super) fn assign_ranges(
+    ranges: Vec<FlushRange>,
+    dedicated_min_bytes: u64,
+) -> Vec<(DataFileKind, Vec<FlushRange>)> {
     let describe =
         |range: &FlushRange| ExtentSummary { log: range.log, base: range.base, bytes: range.bytes };
-    assign_files(flush_ranges(read_state, segment_id), dedicated_min_bytes, describe)
+    assign_files(ranges, dedicated_min_bytes, describe)
 }
 
 /// Writes ranges from the segments up to `segment_id` to a new data file. `on_progress` receives

@@ -24,7 +24,6 @@ use crate::files::FileId;
 use crate::files::data_file::{
     DataFileKind, DataFileWriter, Entry, ExtentMeta, FlushedBatch, WrittenFile,
 };
-use crate::format::tier_rows;
 use crate::fs::vfs::Vfs;
 use crate::maintenance::flush::{self, EXTENT_BYTES_MAX, ExtentSummary};
 use crate::manifest::DataFileMeta;
@@ -140,17 +139,18 @@ pub(crate) fn needed_records(
     Ok((needed, total))
 }
 
-/// Returns `true` if most bytes of a data file are in extents that have left it, as evicted ones have.
-pub(crate) fn is_mostly_unused(read_state: &ReadState, data_file: &FileInfo) -> bool {
+/// Returns the percentage of a data file's bytes that are in extents which have not left it, as
+/// evicted and deleted ones have.
+pub(crate) fn used_percent(read_state: &ReadState, data_file: &FileInfo) -> u64 {
     // The caller has just read the directory, and reports a failure of that.
-    let Ok(directory) = directory(read_state, data_file.id) else { return false };
-    let is_unused = |meta: &&ExtentMeta| {
-        read_state.state().extent_in(meta.log, data_file.id.0, meta.base).is_none()
+    let Ok(directory) = directory(read_state, data_file.id) else { return 100 };
+    let is_used = |meta: &&ExtentMeta| {
+        read_state.state().extent_in(meta.log, data_file.id.0, meta.base).is_some()
     };
     // The index can be larger than the compressed blocks, so it must not count as used.
     let size = |meta: &ExtentMeta| meta.compressed_bytes + u64::from(meta.section.1);
-    let unused_bytes: u64 = directory.iter().filter(is_unused).map(size).sum();
-    unused_bytes * 2 > directory.iter().map(size).sum()
+    let used_bytes: u64 = directory.iter().filter(is_used).map(size).sum();
+    (used_bytes * 100).checked_div(directory.iter().map(size).sum()).unwrap_or(100)
 }
 
 /// Adjacent extents of one log that become one extent.
@@ -220,8 +220,8 @@ impl Damaged {
 
     /// Returns the evicted extents that replace the damaged parts of an extent.
     pub(crate) fn evicted(&self, log: LogId, extent: Extent) -> impl Iterator<Item = Extent> {
-        let evicted = Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
-        self.uploaded_of(log).filter_map(move |offsets| tier_rows::part_of(&evicted, offsets))
+        let evicted = extent.evicted();
+        self.uploaded_of(log).filter_map(move |offsets| evicted.part(offsets))
     }
 
     /// Splits a source, so that no new extent overlaps an evicted one.
@@ -377,15 +377,8 @@ pub(crate) fn push_live_part(
         writer.reuse(block)?;
     }
 
-    writer.push(Entry {
-        log,
-        base: batch.base,
-        last: batch.last,
-        max_timestamp_ms: batch.max_timestamp_ms,
-        appended_ms: batch.appended_ms,
-        subjects: &live_subjects(read_state, log, batch),
-        bytes,
-    })
+    let subjects = &live_subjects(read_state, log, batch);
+    writer.push(Entry { subjects, bytes, ..Entry::of(log, batch) })
 }
 
 /// Passes the live batches of an extent to `take`, with the bytes that should be stored.

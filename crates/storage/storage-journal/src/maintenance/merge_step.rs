@@ -7,14 +7,14 @@
 
 use std::time::{Duration, Instant};
 
-use hashbrown::HashSet;
+use hashbrown::{HashMap, HashSet};
 use storage::{Health, LogId};
 
 use super::merge::{self, FileInfo};
 use super::throttle::{CopyThrottle, Urgency};
 use super::{Maintenance, MaintenanceError, SyncBarrier, flush};
 use crate::files::data_file::{DataFileKind, WrittenFile};
-use crate::fs::vfs::ROOT_DIR;
+use crate::fs::vfs::{DiskSpace, ROOT_DIR};
 use crate::patch::PatchTarget;
 use crate::read_state::Counters;
 
@@ -22,6 +22,10 @@ use crate::read_state::Counters;
 const TIERED_FILE_SHARE: u64 = 512;
 /// A data file is rewritten when the percentage of live records falls below this value.
 const NEEDED_PERCENT_MIN: u64 = 50;
+/// On a full disk, a file is rewritten when the percentage of live bytes falls below this value.
+const NEEDED_PERCENT_MIN_IF_FULL: u64 = 90;
+/// That continues until this percentage of the disk is free, or no such file is left.
+const FREE_PERCENT_AFTER_FULL: u64 = 20;
 /// Deferred compression waits until nothing has been deferred for this many retry intervals. Under a
 /// lasting load, each rewrite would make the next flush defer its own compression.
 const COMPRESSION_DELAY_INTERVALS: u32 = 10;
@@ -51,6 +55,14 @@ impl Maintenance {
         let is_full = self.status.health_state.health() == Health::Full;
         let interval = if is_full { Duration::ZERO } else { self.options.retry };
 
+        // Files can have lost records before this start, or before the disk was full.
+        if is_full && self.partly_dead.is_none() {
+            self.partly_dead = Some(HashMap::new());
+            self.sparse_candidates.extend(data_files.iter().map(|data_file| data_file.id));
+        } else if !is_full && !self.has_space_to_reclaim() {
+            self.partly_dead = None;
+        }
+
         // Also check again the files whose merge was postponed because consumers were emptying
         // them.
         self.sparse_candidates.extend(self.draining.files());
@@ -69,13 +81,14 @@ impl Maintenance {
                     let is_mostly_dead = needed * 100 < stored * NEEDED_PERCENT_MIN;
                     // Many small records that stay local must not keep a few large evicted ones.
                     let is_mostly_evicted = self.read_state.tier().is_some()
-                        && merge::is_mostly_unused(&self.read_state, data_file);
+                        && merge::used_percent(&self.read_state, data_file) < NEEDED_PERCENT_MIN;
                     let is_sparse = is_mostly_dead || is_mostly_evicted;
 
                     // Wait while consumers are emptying the file, which can save the copy.
                     if is_sparse && !self.draining.postpones(id, needed, interval, Instant::now()) {
                         return Some(*data_file);
                     }
+                    self.note_partly_dead(data_file, needed * 100 / stored.max(1));
                 }
                 Err(error) => {
                     tracing::warn!(?error, %id, "failed to read data file for merge planning");
@@ -85,14 +98,68 @@ impl Maintenance {
         None
     }
 
+    /// Returns `true` if the merges that a full disk has begun should go on. If they ended as soon as
+    /// writes resume, the disk would be full again within seconds.
+    fn has_space_to_reclaim(&self) -> bool {
+        let has_files =
+            |files: &HashMap<_, _>| !files.is_empty() || !self.sparse_candidates.is_empty();
+        let is_short =
+            |space: DiskSpace| space.available < space.total / 100 * FREE_PERCENT_AFTER_FULL;
+        self.partly_dead.as_ref().is_some_and(has_files) && self.vfs.space().is_some_and(is_short)
+    }
+
+    /// Remembers a file if the disk has been full and its merge would free enough space.
+    fn note_partly_dead(&mut self, data_file: &FileInfo, live_records_percent: u64) {
+        let Some(partly_dead) = &mut self.partly_dead else { return };
+        let percent = merge::used_percent(&self.read_state, data_file).min(live_records_percent);
+        if percent < NEEDED_PERCENT_MIN_IF_FULL {
+            partly_dead.insert(data_file.id, data_file.bytes / 100 * percent);
+        }
+    }
+
+    /// Returns the partly dead file that needs the least space for its merge, if the disk has been
+    /// full. A deleted log can be a small part of every pack.
+    pub(super) fn file_to_reclaim_for_space(&mut self) -> Option<FileInfo> {
+        self.partly_dead.as_ref().filter(|files| !files.is_empty())?;
+        // Writes resume as soon as the reserve fits again, and need not wait for the last file.
+        self.restore_released_reserve();
+
+        let data_files = self.live_files();
+        let partly_dead = self.partly_dead.as_mut()?;
+        let live_bytes = |file: FileInfo| Some((*partly_dead.get(&file.id)?, file));
+        let candidates = data_files.into_iter().filter_map(live_bytes);
+        let Some((bytes, file)) = candidates.min_by_key(|(bytes, _)| *bytes) else {
+            partly_dead.clear();
+            return None;
+        };
+
+        // The file stays a candidate while it does not fit, because other merges free space.
+        let available = self.vfs.space().map_or(u64::MAX, |space| space.available);
+        if bytes > available {
+            // Only the release of the reserve can make room, and that would stop the writes.
+            let is_full = self.status.health_state.health() == Health::Full;
+            let fits = bytes <= available.saturating_add(self.pool.reserve.bytes());
+            if !is_full || !fits || !self.pool.release_reserve() {
+                return None;
+            }
+        }
+        partly_dead.remove(&file.id);
+        Some(file)
+    }
+
     /// Returns data files of similar size that should be merged, or else one that awaits compression.
     pub(super) fn files_to_combine(&mut self) -> Option<Vec<FileInfo>> {
         if let Some(file) = self.file_to_compress_for_space() {
             return Some(vec![file]);
         }
 
+        // Fetched records can lie between the extents of these files, and need the disk first.
+        let is_incomplete = self.read_state.state().absent_extents().missing > 0;
         let is_disk_full = self.pool.reserve.is_released();
-        if is_disk_full || self.no_similar_merge_before.is_some_and(|time| Instant::now() < time) {
+        if is_incomplete
+            || is_disk_full
+            || self.no_similar_merge_before.is_some_and(|time| Instant::now() < time)
+        {
             return None;
         }
 

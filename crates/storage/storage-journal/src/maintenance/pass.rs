@@ -129,12 +129,8 @@ impl Maintenance {
                 }
             }
 
-            // Wait while a backup or a snapshot pins files. The receiver of a snapshot then needs
-            // the later entries, so the wait for replicas, which counts from `since_ms`, restarts.
-            Stage::Release { ref mut since_ms, .. } if self.pins.has_sets() => {
-                *since_ms = self.now_ms();
-                return Ok(false);
-            }
+            // Wait while a backup pins files.
+            Stage::Release { .. } if self.pins.has_sets() => return Ok(false),
             Stage::Release { end, since_ms } if oldest_segment < end => {
                 // Old segments remain. Give the other replicas a quarter of the limit to read them,
                 // and then force their removal.

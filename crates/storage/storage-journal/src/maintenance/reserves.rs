@@ -70,8 +70,7 @@ impl Maintenance {
 
         // Create the manifest ahead of need, which `start_boot` does. A single node with a small
         // reserve skips these writes, because its reserve file has the space to do them later.
-        let wants_manifest = self.read_state.is_replica() || !self.pool.has_small_reserve();
-        if self.manifest.is_none() && wants_manifest {
+        if self.manifest.is_none() && !self.pool.has_small_reserve() {
             self.start_boot()?;
         }
         self.resize_reserve();

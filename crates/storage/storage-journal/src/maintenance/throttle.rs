@@ -151,7 +151,8 @@ impl CopyThrottle {
 fn should_spread(read_state: &ReadState) -> bool {
     let is_awaited = read_state.flush_backlog() > 0
         || read_state.maintenance_signal.is_stopped()
-        || !read_state.checkpoint_requests().is_empty();
+        || !read_state.checkpoint_requests().is_empty()
+        || read_state.catch_up.requests().iter().any(crate::catch_up::Request::is_awaited);
     !is_awaited && read_state.io_budget.is_committing()
 }
 

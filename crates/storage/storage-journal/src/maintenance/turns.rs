@@ -78,6 +78,7 @@ impl Maintenance {
             self.check_lengths();
         }
         self.resolve_subjects();
+        self.examine_missing();
         self.collect_changed_files();
 
         // Jobs normally take turns. On an unhealthy disk, or if a failed checkpoint has left files
@@ -113,7 +114,10 @@ impl Maintenance {
         let data_files = match job {
             Job::Flush => return self.flush_or_save(sync),
             Job::Pass => return Ok(self.rewrite_damaged(sync)? || self.run_passes(sync)?),
-            Job::Reclaim => self.sparse_file().map(|file| vec![file]),
+            Job::Reclaim => self
+                .sparse_file()
+                .or_else(|| self.file_to_reclaim_for_space())
+                .map(|file| vec![file]),
             Job::Combine => self.files_to_combine(),
         };
         let Some(data_files) = data_files else { return Ok(false) };
@@ -145,6 +149,7 @@ impl Maintenance {
         }
 
         let needs_checkpoint = !self.dead.is_empty()
+            || self.missing.is_unsaved
             || self.checkpoint.is_damaged()
             || !self.read_state.checkpoint_requests().is_empty()
             || self.read_state.state().changed_rows() > self.options.changed_rows;

@@ -49,6 +49,21 @@ pub(crate) enum TableMerge {
     IfDue,
     /// In any case, which removes the old values of all rows from the disk.
     Always,
+    /// Not now, because a merge needs the space of a second copy.
+    Never,
+}
+
+/// Encodes rows in the order of a state table.
+pub(crate) fn encode<'a>(
+    rows: impl Iterator<Item = &'a (RowKey, Option<RowValue>)>,
+) -> impl Iterator<Item = (Vec<u8>, Option<Bytes>)> {
+    let mut rows: Vec<_> = rows.collect();
+    rows.sort_unstable_by(|(one, _), (other, _)| rows::order(one, other));
+    // Encode lazily, because there may be millions of rows.
+    rows.into_iter().map(|(key, value)| {
+        let value = value.as_ref().map(|value| Bytes::from(rows::put_value(value)));
+        (rows::put_key(key), value)
+    })
 }
 
 impl Checkpoint {
@@ -117,20 +132,17 @@ impl Checkpoint {
         let is_first = tables.is_empty();
 
         // The first table needs no tombstones, because there are no older rows to hide.
-        let mut rows: Vec<_> =
-            rows.iter().filter(|(_, value)| !is_first || value.is_some()).collect();
-        rows.sort_unstable_by(|(one, _), (other, _)| rows::order(one, other));
-        // Encode lazily, because there may be millions of rows.
-        let entries = rows.into_iter().map(|(key, value)| {
-            let value = value.as_ref().map(|value| Bytes::from(rows::put_value(value)));
-            (rows::put_key(key), value)
-        });
+        let entries = encode(rows.iter().filter(|(_, value)| !is_first || value.is_some()));
 
         let delta = next_id();
         state_table::write(vfs, delta, entries)?;
         let opened = Table::open(vfs, delta).map_err(io::Error::other)?;
         tables.push(Arc::new(opened));
-        let merges = !is_first && (merge == TableMerge::Always || should_merge(&tables));
+        let merges = match merge {
+            TableMerge::IfDue => should_merge(&tables),
+            TableMerge::Always => !is_first,
+            TableMerge::Never => false,
+        };
         if !merges {
             return Ok((Self { tables, damage: Vec::new() }, Vec::new()));
         }

@@ -39,6 +39,10 @@ impl LogReplay {
             self.corrected.push((group.segment, group.position));
         }
 
+        if self.log.replaced_lsn.is_some_and(|lsn| group.lsn <= lsn) {
+            return Ok(());
+        }
+
         let (Some(first), Some(last)) = (group.frames.first(), group.frames.last()) else {
             return Ok(());
         };

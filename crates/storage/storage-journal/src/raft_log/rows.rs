@@ -7,8 +7,11 @@
 //! leaders     [n: u32]([id])*
 //! metadata    [bytes]
 //! purged      [id]
+//! replaced    [lsn: u64]
 //! spans/<20-digit segment>   [n: u32]([first index: u64][next index: u64][start: u64][end: u64])*
 //! ```
+
+use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 use storage::replica::EntryId;
@@ -22,12 +25,13 @@ use crate::format::raft;
 use crate::wal::BatchLocation;
 
 /// The name of the table.
-pub(crate) const TABLE: &str = ".replica";
+pub(crate) const TABLE: &str = crate::maintenance::snapshot::REPLICA_TABLE;
 const POSITION: &str = "position";
 const MEMBERSHIP: &str = "membership";
 const LEADERS: &str = "leaders";
 const METADATA: &str = "metadata";
 const PURGED: &str = "purged";
+const REPLACED: &str = "replaced";
 const SPANS: &str = "spans/";
 
 /// Returns `true` for the tables that are not replicated.
@@ -45,7 +49,7 @@ fn get(state: &State<BatchLocation>, key: &'static str) -> Option<FieldReader> {
     state.get(TABLE, key.as_bytes()).map(|rest| FieldReader { rest, field: key })
 }
 
-pub(crate) fn encode_position(out: &mut Vec<u8>, position: &Position) {
+fn encode_position(out: &mut Vec<u8>, position: &Position) {
     out.put_u8(u8::from(position.applied.is_some()));
     raft::put_id(out, position.applied.unwrap_or_default());
     out.put_u64_le(position.lsn);
@@ -56,7 +60,7 @@ pub(crate) fn encode_position(out: &mut Vec<u8>, position: &Position) {
     out.put_i64_le(position.local_clock_ms);
 }
 
-pub(crate) fn decode_position(fields: &mut FieldReader) -> Result<Position, EntryError> {
+fn decode_position(fields: &mut FieldReader) -> Result<Position, EntryError> {
     // The fields of an absent value are stored too.
     let has_applied = fields.u8()? != 0;
     let applied = raft::id(fields)?;
@@ -78,40 +82,107 @@ pub(crate) fn position(state: &State<BatchLocation>) -> Result<Position, EntryEr
     get(state, POSITION).map_or(Ok(Position::default()), |mut fields| decode_position(&mut fields))
 }
 
+/// The part of a log that a snapshot passes on.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LogHead {
+    pub(crate) position: Position,
+    pub(crate) membership: Option<(EntryId, Bytes)>,
+    /// See [`storage::replica::ReplicaState::leaders`].
+    leaders: Arc<[EntryId]>,
+}
+
+impl LogHead {
+    /// Decodes rows of the table, and ignores those that belong to one node.
+    pub(crate) fn from_rows(rows: &[(Bytes, Bytes)]) -> Result<Self, EntryError> {
+        let get = |field: &'static str| {
+            let (_, value) = rows.iter().find(|(key, _)| key == field)?;
+            Some(FieldReader { rest: value.clone(), field })
+        };
+        let position = get(POSITION).map(|mut fields| decode_position(&mut fields)).transpose()?;
+        let membership = get(MEMBERSHIP)
+            .map(|mut fields| raft::id(&mut fields).map(|id| (id, fields.rest)))
+            .transpose()?;
+        let leaders = get(LEADERS).map(|mut fields| fields.list(24, raft::id)).transpose()?;
+        let leaders = leaders.unwrap_or_default().into();
+        Ok(Self { position: position.unwrap_or_default(), membership, leaders })
+    }
+
+    /// Reverses [`Self::from_rows`].
+    pub(crate) fn rows(&self) -> Vec<(Bytes, Bytes)> {
+        let mut rows = vec![(POSITION, position_value(&self.position))];
+        rows.push((LEADERS, leaders_value(&self.leaders)));
+        if let Some((id, members)) = &self.membership {
+            rows.push((MEMBERSHIP, membership_value(*id, members)));
+        }
+        rows.into_iter().map(|(key, value)| (key.into(), value.into())).collect()
+    }
+
+    /// Returns `true` if the applied entries reach an entry, and do not contradict it.
+    pub(crate) fn may_contain(&self, id: EntryId) -> bool {
+        let leader = self.leaders.iter().rfind(|first| first.index <= id.index);
+        self.position.applied.is_some_and(|applied| id.index <= applied.index)
+            && leader.is_none_or(|first| (first.term, first.leader) == (id.term, id.leader))
+    }
+}
+
+/// Stores the log of a replica that has installed a snapshot. `head` has this node's LSN and clock.
+/// The groups up to that LSN belong to the state that the snapshot has replaced.
+pub(crate) fn put_installed(state: &mut State<BatchLocation>, head: &LogHead, metadata: &[u8]) {
+    for (key, value) in head.rows() {
+        set(state, key, Some(value.into()));
+    }
+    if let Some(applied) = head.position.applied {
+        put_purged(state, applied);
+    }
+    put_metadata(state, metadata);
+    set(state, REPLACED, Some(head.position.lsn.to_le_bytes().into()));
+}
+
 /// Returns the log that belongs to a checkpoint.
 pub(super) fn load(state: &State<BatchLocation>) -> Result<RaftLog, EntryError> {
-    let membership = get(state, MEMBERSHIP)
-        .map(|mut fields| raft::id(&mut fields).map(|id| (id, fields.rest)))
-        .transpose()?;
-    let leaders = get(state, LEADERS).map(|mut fields| fields.list(24, raft::id)).transpose()?;
+    let LogHead { position, membership, leaders } =
+        LogHead::from_rows(&state.scan(TABLE, &[], usize::MAX))?;
     Ok(RaftLog {
-        leaders: leaders.unwrap_or_default().into(),
-        position: position(state)?,
+        leaders,
+        position,
         membership,
         metadata: get(state, METADATA).map(|fields| fields.rest).unwrap_or_default(),
         purged: get(state, PURGED).map(|mut fields| raft::id(&mut fields)).transpose()?,
+        replaced_lsn: get(state, REPLACED).map(|mut fields| fields.u64()).transpose()?,
         ..RaftLog::default()
     })
 }
 
-pub(super) fn put_position(state: &mut State<BatchLocation>, position: &Position) {
+fn position_value(position: &Position) -> Vec<u8> {
     let mut value = Vec::with_capacity(80);
     encode_position(&mut value, position);
-    set(state, POSITION, Some(value));
+    value
 }
 
-pub(super) fn put_membership(state: &mut State<BatchLocation>, id: EntryId, members: &[u8]) {
+fn membership_value(id: EntryId, members: &[u8]) -> Vec<u8> {
     let mut value = Vec::new();
     raft::put_id(&mut value, id);
     value.put_slice(members);
-    set(state, MEMBERSHIP, Some(value));
+    value
 }
 
-pub(super) fn put_leaders(state: &mut State<BatchLocation>, leaders: &[EntryId]) {
+fn leaders_value(leaders: &[EntryId]) -> Vec<u8> {
     let mut value = Vec::new();
     put_length(&mut value, leaders.len());
     leaders.iter().for_each(|id| raft::put_id(&mut value, *id));
-    set(state, LEADERS, Some(value));
+    value
+}
+
+pub(super) fn put_position(state: &mut State<BatchLocation>, position: &Position) {
+    set(state, POSITION, Some(position_value(position)));
+}
+
+pub(super) fn put_membership(state: &mut State<BatchLocation>, id: EntryId, members: &[u8]) {
+    set(state, MEMBERSHIP, Some(membership_value(id, members)));
+}
+
+pub(super) fn put_leaders(state: &mut State<BatchLocation>, leaders: &[EntryId]) {
+    set(state, LEADERS, Some(leaders_value(leaders)));
 }
 
 pub(super) fn put_metadata(state: &mut State<BatchLocation>, metadata: &[u8]) {

@@ -18,7 +18,7 @@ use storage::{
 
 use super::ReadState;
 use crate::files::cache::{ExtentQueries, read_failure};
-use crate::files::data_file::ReadRanges;
+use crate::files::data_file::{FlushedBatch, ReadRanges};
 use crate::format::tier_rows::{self, ObjectExtent, TierEpoch, TierRowError, extent_key};
 use crate::fs::vfs::VfsFile;
 use crate::objects::ObjectInfo;
@@ -369,6 +369,26 @@ impl<'a> EvictedQueries<'a> {
             self.prefetch(last.last + 1, window, Prefetch::ReadAhead);
         }
         Ok(batches)
+    }
+
+    /// Like [`Self::read`], for a copy: the batches have their append times, and nothing is read ahead.
+    pub(crate) fn read_batches(
+        &self,
+        extent: &Extent,
+        from: Offset,
+        max_bytes: usize,
+    ) -> Result<Vec<FlushedBatch>, FetchError> {
+        let batches = self.find_map(extent, from, |found, part| {
+            let queries = self.open(found)?;
+            // Wait for the index, so that the batches can be downloaded in parallel.
+            queries.ranges(&found.extent, part.start, max_bytes)?;
+            self.prefetch_extent(found, part.start, max_bytes, Prefetch::Rewrite);
+
+            let mut batches = queries.read_batches(&found.extent, part.start, max_bytes)?;
+            batches.retain(|batch| batch.base < part.end);
+            Ok(if batches.is_empty() { None } else { Some(batches) })
+        });
+        Ok(batches?.unwrap_or_default())
     }
 
     /// Returns the first matching offset from `from` on.

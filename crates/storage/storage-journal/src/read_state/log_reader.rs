@@ -134,7 +134,7 @@ impl<'a> LogReader<'a> {
 
     /// Runs a query on the data file of an extent. Returns `None` if the objects must answer it,
     /// because the extent is evicted or they hold records that are damaged in the file.
-    fn local<T>(
+    pub(crate) fn local<T>(
         &self,
         extent: &Extent,
         query: impl FnOnce(ExtentQueries<'_>) -> Result<T, FetchError>,

@@ -162,7 +162,7 @@ fn restore_logs(
         with_log(rows, log, |value| {
             value
                 .extents
-                .retain(|extent| extent.is_evicted() || files.contains_key(&FileId(extent.file)))
+                .retain(|extent| !extent.is_local() || files.contains_key(&FileId(extent.file)))
         });
     }
 

@@ -153,7 +153,7 @@ fn add_unflushed_uploads(
     flushed_end: Offset,
 ) {
     for extent in uploaded.into_iter().filter(|extent| extent.last >= flushed_end) {
-        state.add_extent(log, Extent { base: extent.base.max(flushed_end), ..evicted(extent) });
+        state.add_extent(log, Extent { base: extent.base.max(flushed_end), ..extent.evicted() });
     }
 }
 
@@ -168,14 +168,9 @@ fn evict_local(
         state.remove_extent(log, &extent);
         if extent.base < uploaded_end {
             let last = extent.last.min(uploaded_end - 1);
-            state.add_extent(log, Extent { last, ..evicted(extent) });
+            state.add_extent(log, Extent { last, ..extent.evicted() });
         }
     }
-}
-
-/// Returns `extent` without its location in a local file.
-fn evicted(extent: Extent) -> Extent {
-    Extent { file: Extent::EVICTED, section: (0, 0), ..extent }
 }
 
 /// Deletes records that are in no extent.

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::kept_files;
 use super::store::Store;
+use crate::files::staged;
 use crate::fs::vfs::Vfs;
 use crate::open::{self, OpenError};
 use crate::options::{OnDamage, Options};
@@ -16,6 +16,8 @@ use crate::writer::SegmentMode;
 ///
 /// All entries in the log take effect, because any of them may have been acknowledged. The identity
 /// and the vote of the node are removed. After a crash, the call must be repeated.
+///
+/// The records that the replica has not fetched stay unreadable, and are reported as lost.
 ///
 /// # Errors
 ///
@@ -48,10 +50,11 @@ fn detach_as(vfs: Arc<dyn Vfs>, options: Options, downtime: Downtime) -> Result<
     if !segment::is_replicated(vfs.as_ref()).map_err(OpenError::NotWritable)? {
         return Ok(());
     }
-    kept_files::remove_all(vfs.as_ref()).map_err(OpenError::NotWritable)?;
 
     let options = Options { on_damage: OnDamage::Fail, flush_bytes_per_second: 0, ..options };
     let (mut store, _) = Store::recover(vfs, &options)?;
+    // Only after the recovery is it certain that the manifest lists no staged file.
+    staged::discard_all(store.parts.vfs.as_ref()).map_err(OpenError::NotWritable)?;
     let read_state = store.parts.read_state.clone();
     let mut state = read_state.state_mut();
     // Apply all entries, as if they were committed.

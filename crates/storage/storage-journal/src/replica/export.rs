@@ -1,84 +1,99 @@
-//! Sends a snapshot: a pinned set of files, as a sequence of chunks.
+//! Sends a snapshot: the rows of the state, as a sequence of chunks.
 //!
 //! ```text
 //! chunk   [crc: u32][body]     crc32c over the body, continued from the previous chunk
-//! first   [version: u8][position][last lsn: u64][clock_ms: i64][files: u32]
-//! others  [name: bytes][file length: u64][data]
+//! first   [version: u8][elapsed_ms: i64][rows: u32]([key: bytes][value: bytes])*
+//! others  [is last: u8]([key: bytes][value: bytes])*
 //! ```
 //!
-//! The files follow each other, and every file has at least one chunk. `clock_ms` is the engine
-//! clock of the sender at its last group, which the receiver continues.
-//!
-//! The files that the receiver already has ([`kept_files`]) come first. Each of them is one chunk
-//! with its kept name and without data.
+//! The first chunk has the rows with the position of the log. The others have the replicated rows in
+//! the order of a state table. The row of a log also describes its batches in the WAL, as extents.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
-use sha2::{Digest, Sha256};
 use storage::replica::{EntryId, ReplicaCallback, SnapshotSource};
+use storage::state::{RowKey, RowValue};
 
-use super::kept_files;
 use super::shared::{Background, Shared};
-use super::store::Store;
-use crate::file_set::{FileSet, PinnedFile, PinnedReader};
-use crate::format::codec::{put_bytes, put_length};
+use crate::catch_up::StateCopy;
+use crate::files::state_table::{self, ReadError, Tombstones};
+use crate::format::codec::{EntryError, FieldReader, put_bytes, put_length};
 use crate::format::frame::put;
-use crate::raft_log::{Position, rows};
+use crate::format::rows as state_rows;
+use crate::raft_log::rows::{self, LogHead};
 use crate::read_state::ReadState;
 
 /// The version of the encoding.
-pub(super) const VERSION: u8 = 1;
-/// The data in one chunk, which must not exceed 1 MiB with its header.
-const DATA_BYTES: usize = (1 << 20) - 4096;
+const VERSION: u8 = 2;
+/// The size beyond which a chunk takes no further row.
+const CHUNK_BYTES: usize = 256 << 10;
 const CRC_BYTES: usize = 4;
+/// The smallest encoded size of a row.
+const ROW_BYTES_MIN: usize = 8;
+
+/// The content of the first chunk.
+#[derive(Clone, Debug)]
+pub(super) struct Header {
+    pub(super) head: LogHead,
+    /// The time that the receiver adds to the clock of the shard in the last group.
+    pub(super) elapsed_ms: i64,
+}
+
+impl Header {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u8(VERSION);
+        out.put_i64_le(self.elapsed_ms);
+        let rows = self.head.rows();
+        put_length(out, rows.len());
+        for (key, value) in rows {
+            put_bytes(out, &key);
+            put_bytes(out, &value);
+        }
+    }
+
+    pub(super) fn decode(fields: &mut FieldReader) -> Result<Self, EntryError> {
+        if fields.u8()? != VERSION {
+            return Err(EntryError("version of the snapshot"));
+        }
+        let elapsed_ms = fields.i64()?;
+        let rows = fields.list(ROW_BYTES_MIN, |fields| Ok((fields.bytes()?, fields.bytes()?)))?;
+        Ok(Self { head: LogHead::from_rows(&rows)?, elapsed_ms })
+    }
+}
 
 /// The [`SnapshotSource`] of the journal.
 #[derive(Debug)]
 pub(super) struct Source {
-    applied: Option<EntryId>,
-    membership: Option<(EntryId, Bytes)>,
+    head: LogHead,
     export: Background<Export>,
 }
 
 impl Source {
-    /// Pins the applied state. The caller is the only one that changes it.
-    pub(super) fn new(shared: Arc<Shared>, store: &Store) -> Self {
-        let export = Export {
-            set: store.parts.pins.pin(),
-            position: store.log.position,
-            read_state: store.parts.read_state.clone(),
-            files: None,
-            reader: None,
-            crc: 0,
-            kept: BTreeMap::new(),
+    pub(super) fn new(shared: Arc<Shared>, copy: StateCopy) -> Result<Self, EntryError> {
+        let read_state = shared.read_state();
+        let head = LogHead::from_rows(&copy.replica_rows)?;
+        // The downtime that this node has measured since its last group must not get a second vote.
+        // Before the first group, the shard continues the engine clock of its founder.
+        let elapsed_ms = match head.position.has_clock() {
+            true => 0,
+            false => head.position.elapsed_ms(read_state.clocks().engine_ms),
         };
-        Self {
-            applied: store.log.position.applied,
-            membership: store.log.membership.clone(),
-            export: Background::new(shared, export),
-        }
+
+        let progress = Progress::Header(Header { head: head.clone(), elapsed_ms });
+        let export = Export { copy, read_state, progress, crc: 0 };
+        Ok(Self { head, export: Background::new(shared, export) })
     }
 }
 
 impl SnapshotSource for Source {
     fn applied(&self) -> Option<EntryId> {
-        self.applied
+        self.head.position.applied
     }
 
     fn membership(&self) -> Option<(EntryId, Bytes)> {
-        self.membership.clone()
-    }
-
-    fn omit(&mut self, kept: Vec<String>, done: ReplicaCallback) {
-        let entry = |name: String| Some((kept_files::original_name(&name)?.to_owned(), name));
-        let omit = move |export: &mut Export| {
-            export.kept = kept.into_iter().filter_map(entry).collect();
-            Ok(())
-        };
-        self.export.run(omit, done);
+        self.head.membership.clone()
     }
 
     fn next_chunk(&mut self, done: ReplicaCallback<Option<Bytes>>) {
@@ -89,97 +104,83 @@ impl SnapshotSource for Source {
     }
 }
 
+/// The next chunk of a snapshot.
+#[derive(Debug)]
+enum Progress {
+    Header(Header),
+    /// The rows from this key on.
+    Rows(Bytes),
+    End,
+}
+
 #[derive(Debug)]
 struct Export {
-    set: FileSet,
-    position: Position,
+    copy: StateCopy,
     read_state: Arc<ReadState>,
-    /// The files that have not been sent completely, or `None` before the first chunk.
-    files: Option<VecDeque<PinnedFile>>,
-    /// The first of these files, and the position in it.
-    reader: Option<(PinnedReader, u64)>,
+    progress: Progress,
     crc: u32,
-    /// The kept names of the receiver's files, by their names in a snapshot.
-    kept: BTreeMap<String, String>,
 }
 
 impl Export {
     /// Returns the next chunk, or `None` after the last one.
     fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
         let mut chunk = vec![0; CRC_BYTES];
-        let Some(files) = &mut self.files else {
-            // The first chunk describes the snapshot. `begin` also fills `self.files`.
-            self.begin(&mut chunk)?;
-            return Ok(Some(self.with_checksum(chunk)));
+        self.progress = match &self.progress {
+            Progress::Header(header) => {
+                header.encode(&mut chunk);
+                Progress::Rows(Bytes::new())
+            }
+            Progress::Rows(from) => {
+                chunk.put_u8(0);
+                let next = self.put_rows(&mut chunk, from)?;
+                put(&mut chunk, CRC_BYTES, &[u8::from(next.is_none())]);
+                next.map_or(Progress::End, Progress::Rows)
+            }
+            Progress::End => return Ok(None),
         };
 
-        let Some(file) = files.front() else { return Ok(None) };
-        if let Some(kept_name) = self.kept.remove(&file.name) {
-            if kept_name == kept_files::kept_name(&file.name, hash(&self.set, file)?) {
-                put_bytes(&mut chunk, kept_name.as_bytes());
-                chunk.put_u64_le(file.length);
-                files.pop_front();
-                return Ok(Some(self.with_checksum(chunk)));
-            }
-            // The receiver has its files from another sender, and removes them at this chunk.
-            self.kept.clear();
-        }
-
-        let (reader, position) = match self.reader.take() {
-            Some(reader) => reader,
-            // Verify each file before its first chunk, because the receiver gives up its own
-            // state for this copy.
-            None => {
-                self.set.verify(file)?;
-                (self.set.open(file)?, 0)
-            }
-        };
-
-        let data = reader.read(position, DATA_BYTES)?;
-        put_bytes(&mut chunk, file.name.as_bytes());
-        chunk.put_u64_le(file.length);
-        chunk.put_slice(&data);
-
-        let end = position + data.len() as u64;
-        if end < file.length {
-            self.reader = Some((reader, end));
-        } else {
-            files.pop_front();
-        }
-        Ok(Some(self.with_checksum(chunk)))
-    }
-
-    /// Fills in the checksum of a chunk, which continues that of the previous chunk.
-    fn with_checksum(&mut self, mut chunk: Vec<u8>) -> Bytes {
-        self.crc = crc32c::crc32c_append(self.crc, chunk.get(CRC_BYTES..).unwrap_or_default());
+        self.crc = crc32c::crc32c_append(self.crc, &chunk[CRC_BYTES..]);
         put(&mut chunk, 0, &self.crc.to_le_bytes());
-        chunk.into()
+        Ok(Some(chunk.into()))
     }
 
-    /// Lists the files, and appends the body of the first chunk.
-    fn begin(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
-        let mut files = self.set.files()?;
-        files.sort_by_key(|file| !self.kept.contains_key(&file.name));
-        let files = self.files.insert(files.into());
+    /// Fills a chunk with the rows from a key on. Returns the key of the next row, if there is one.
+    fn put_rows(&self, chunk: &mut Vec<u8>, from: &[u8]) -> io::Result<Option<Bytes>> {
+        let entries = state_table::merged_from(&self.copy.tables, Tombstones::Drop, from);
+        for entry in entries.map_err(|error| self.report(error))? {
+            let (key, value) = entry.map_err(|error| self.report(error))?;
+            if chunk.len() >= CHUNK_BYTES {
+                return Ok(Some(key));
+            }
 
-        chunk.put_u8(VERSION);
-        rows::encode_position(chunk, &self.position);
-        chunk.put_u64_le(self.set.lsn());
-        // The downtime that this node has measured since its last group must not get a second vote.
-        chunk.put_i64_le(match self.position.has_clock() {
-            true => self.position.local_clock_ms,
-            false => self.read_state.clocks().engine_ms,
-        });
-        put_length(chunk, files.len());
-        Ok(())
+            let value = value.expect("tombstones are dropped");
+            if let Some(value) = self.value_to_send(&key, value).map_err(io::Error::other)? {
+                put_bytes(chunk, &key);
+                put_bytes(chunk, &value);
+            }
+        }
+        Ok(None)
     }
-}
 
-fn hash(set: &FileSet, file: &PinnedFile) -> io::Result<Sha256> {
-    let reader = set.open(file)?;
-    let mut content = Sha256::new();
-    for position in (0..file.length).step_by(DATA_BYTES) {
-        content.update(reader.read(position, DATA_BYTES)?);
+    /// Returns the value of a row for the receiver, or `None` if the row belongs to this node.
+    fn value_to_send(&self, key: &Bytes, value: Bytes) -> Result<Option<Bytes>, EntryError> {
+        Ok(match state_rows::row(key, value.clone())? {
+            (RowKey::Row(table, _), _) if rows::is_local(&table) => None,
+            (RowKey::Log(id), RowValue::Log(mut log)) => {
+                log.extents.extend(self.copy.unflushed.get(&id).into_iter().flatten());
+                Some(state_rows::put_value(&RowValue::Log(log)).into())
+            }
+            (_, _) => Some(value),
+        })
     }
-    Ok(content)
+
+    /// Has maintenance replace a damaged state table, so that the next snapshot succeeds.
+    fn report(&self, error: ReadError) -> io::Error {
+        if let ReadError::Corrupt { id, .. } | ReadError::Io { id, .. } = &error
+            && error.is_damage()
+        {
+            self.read_state.report_damage(&state_table::name(*id), &error.to_string(), None);
+        }
+        error.into()
+    }
 }

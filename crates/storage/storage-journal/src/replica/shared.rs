@@ -12,10 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use storage::Health;
 use storage::replica::{
-    Entry, EntryId, EntryPayload, ReplicaCallback, ReplicaError, ReplicaHealth, SnapshotSource,
+    Entry, EntryId, EntryPayload, ReplicaCallback, ReplicaError, ReplicaHealth,
 };
 
-use super::install::StagedCopy;
+use super::fetched::FetchWriter;
+use super::import::ReceivedSnapshot;
 use super::view::{EntryRead, LogView};
 use crate::engine::{EngineParts, lock_mutex};
 use crate::format::group::ALIGN;
@@ -41,9 +42,9 @@ pub(super) enum Operation {
     Truncate(u64, ReplicaCallback),
     Apply(u64, ReplicaCallback),
     Purge(EntryId, ReplicaCallback),
-    Export(ReplicaCallback<Box<dyn SnapshotSource>>),
-    /// Installs a snapshot, followed by the entries that continue it.
-    Install(StagedCopy, Vec<Entry>, ReplicaCallback),
+    Install(Box<ReceivedSnapshot>, ReplicaCallback),
+    /// Applies and purges the entries up to this one, in place of a snapshot that ends with it.
+    Skip(EntryId, ReplicaCallback),
 }
 
 impl Operation {
@@ -55,20 +56,20 @@ impl Operation {
         };
         match self {
             Self::Append(entries, _) => entries.iter().map(size).sum(),
-            Self::SaveMetadata(..) | Self::Truncate(..) | Self::Purge(..) => ALIGN,
-            Self::Apply(..) | Self::Export(_) | Self::Install(..) => 0,
+            Self::SaveMetadata(..) | Self::Truncate(..) | Self::Purge(..) | Self::Skip(..) => ALIGN,
+            Self::Apply(..) | Self::Install(..) => 0,
         }
     }
 
-    pub(super) fn fail(self, error: ReplicaError) {
+    pub(super) fn complete(self, result: Result<(), ReplicaError>) {
         match self {
             Self::SaveMetadata(_, done)
             | Self::Append(_, done)
             | Self::Truncate(_, done)
             | Self::Apply(_, done)
             | Self::Purge(_, done)
-            | Self::Install(_, _, done) => done(Err(error)),
-            Self::Export(done) => done(Err(error)),
+            | Self::Skip(_, done)
+            | Self::Install(_, done) => done(result),
         }
     }
 }
@@ -81,6 +82,8 @@ pub(super) struct Front {
     pub(super) view: LogView,
     pub(super) parts: EngineParts,
     pub(super) segments: Segments,
+    /// It writes to the directory of `parts`.
+    pub(super) fetch_writer: Arc<Mutex<FetchWriter>>,
     pub(super) operations: VecDeque<Operation>,
     pub(super) leader: Option<Arc<Leader>>,
     /// The last epoch that this process has led.
@@ -108,7 +111,9 @@ pub(super) struct Shared {
     pub(super) is_quorum_full: Arc<AtomicBool>,
     /// The [`Operation::wal_bytes`] that the worker is writing and syncing in its current round.
     pub(super) round_bytes: AtomicU64,
-    /// The source of the ids of snapshots, and of the seeds for reopening the directory.
+    /// `false` if the directory has no [staged](crate::files::staged) files.
+    pub(super) has_staged_files: AtomicBool,
+    /// The source of the seeds for reopening the directory.
     random: Mutex<Random>,
     front: Mutex<Front>,
     has_work: Condvar,
@@ -125,6 +130,7 @@ impl Shared {
     ) -> Self {
         let front = Front {
             view,
+            fetch_writer: Arc::new(Mutex::new(FetchWriter::new(parts.clone(), is_inline))),
             parts,
             segments,
             operations: VecDeque::new(),
@@ -138,6 +144,7 @@ impl Shared {
             is_inline,
             is_quorum_full: Arc::default(),
             round_bytes: AtomicU64::new(0),
+            has_staged_files: AtomicBool::new(true),
             random: Mutex::new(Random::new(options.seed ^ 1 << 80)),
             front: Mutex::new(front),
             has_work: Condvar::new(),

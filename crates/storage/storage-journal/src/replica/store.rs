@@ -1,7 +1,7 @@
 //! The open data directory of a replica, with its maintenance.
 //!
 //! A *span* locates consecutive applied entries in one WAL segment. An *installation* replaces the
-//! files of the directory with those of a snapshot.
+//! state with that of a snapshot.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -11,12 +11,15 @@ use storage::SubmitError;
 use storage::replica::{ReplicaCallback, ReplicaError};
 use storage::state::State;
 
-use super::install;
+use super::directory;
+use super::import::ReceivedSnapshot;
 use super::shared::SYNC_FAILED;
 use crate::engine::{EngineParts, MAINTENANCE_INTERVAL, lock_mutex};
+use crate::files::staged::Marker;
 use crate::format::group::GroupBuilder;
-use crate::fs::vfs::Vfs;
+use crate::fs::vfs::{self, Vfs};
 use crate::maintenance::Maintenance;
+use crate::maintenance::snapshot::Replacement;
 use crate::open::{self, OpenError, RecoveredDir};
 use crate::options::Options;
 use crate::patch::Repairs;
@@ -37,7 +40,7 @@ pub(super) struct Store {
     progress: Arc<SyncProgress>,
     /// `None` while a thread runs the maintenance.
     maintenance: Option<Maintenance>,
-    threads: Option<(thread::JoinHandle<()>, SegmentPreallocator)>,
+    threads: Option<(thread::JoinHandle<Maintenance>, SegmentPreallocator)>,
     /// The segments below this one have only applied entries, and their spans are in the state.
     settled_below: u64,
 }
@@ -97,12 +100,12 @@ impl Store {
         self.writer.retain_from(self.first_unapplied_segment());
     }
 
-    /// Completes an interrupted installation and recovers the state. It needs no flushed segment.
+    /// Recovers the state. It needs no flushed segment.
     pub(super) fn recover(
         vfs: Arc<dyn Vfs>,
         options: &Options,
     ) -> Result<(Self, SpanIndex), OpenError> {
-        install::complete(vfs.as_ref()).map_err(OpenError::NotWritable)?;
+        directory::complete_set_aside(vfs.as_ref()).map_err(OpenError::NotWritable)?;
 
         let mut replay = LogReplay::default();
         // `open::recover` loads the checkpoint and then calls this closure to replay the WAL. The
@@ -159,6 +162,13 @@ impl Store {
         Ok((store, spans))
     }
 
+    /// Prepares a store without threads for its use as a replica.
+    pub(super) fn start_inline(&mut self) {
+        if let Some(maintenance) = &mut self.maintenance {
+            maintenance.start_replica(self.log.replaced_lsn.is_some());
+        }
+    }
+
     /// Starts the threads for maintenance and preallocation. `wake` wakes the worker.
     pub(super) fn start_threads(
         &mut self,
@@ -166,6 +176,11 @@ impl Store {
     ) -> Result<(), OpenError> {
         let Some(mut maintenance) = self.maintenance.take() else { return Ok(()) };
         maintenance.create_reserves();
+        maintenance.start_replica(self.log.replaced_lsn.is_some());
+        // The missing extents are not fetched before the first step.
+        if self.parts.read_state.catch_up.completeness().missing_bytes() > 0 {
+            self.parts.read_state.maintenance_signal.notify();
+        }
         let preallocator = SegmentPreallocator::start(self.writer.pool());
         let preallocator = preallocator.map_err(OpenError::Thread)?;
 
@@ -182,6 +197,7 @@ impl Store {
                 }
                 maintenance.record_thread_time();
             }
+            maintenance
         };
 
         let thread = thread::Builder::new().name("maintenance".into());
@@ -195,10 +211,27 @@ impl Store {
         step(maintenance, &self.progress, &self.parts)
     }
 
+    /// Serves the requests for maintenance, if it has no thread.
+    pub(super) fn serve_requests(&mut self) {
+        if let Some(maintenance) = &mut self.maintenance {
+            maintenance.serve_requests(&|| self.progress.barrier(&self.parts));
+        }
+    }
+
     /// Reads all files and reports their damage, if maintenance has no thread.
     pub(super) fn scan_files(&mut self) {
         if let Some(maintenance) = &mut self.maintenance {
             maintenance.scan(&|| true);
+        }
+    }
+
+    /// Wakes maintenance if entries have deleted the last missing records, so that it reports that.
+    #[inline]
+    pub(super) fn notify_if_completed(&self) {
+        let read_state = &self.parts.read_state;
+        let is_reported_missing = read_state.catch_up.completeness().missing_bytes() > 0;
+        if is_reported_missing && read_state.state().absent_extents().missing == 0 {
+            read_state.maintenance_signal.notify();
         }
     }
 
@@ -272,17 +305,73 @@ impl Store {
         maintenance.flush_through(last, &|| self.progress.barrier(&self.parts))
     }
 
-    /// Ends maintenance. No further checkpoint is written.
-    pub(super) fn stop(&mut self) {
+    /// Ends maintenance, and returns it at the first call. No further checkpoint is written.
+    pub(super) fn stop(&mut self) -> Option<Maintenance> {
         self.parts.read_state.maintenance_signal.stop();
         self.progress.set(None);
-        self.maintenance = None;
+        let mut stopped = self.maintenance.take();
         if let Some((maintenance, mut preallocator)) = self.threads.take() {
-            if maintenance.join().is_err() {
+            stopped = maintenance.join().ok();
+            if stopped.is_none() {
                 tracing::error!("storage maintenance thread panicked");
             }
             preallocator.stop();
         }
+        self.parts.read_state.fail_requests();
+        stopped
+    }
+
+    /// Makes a snapshot the state of the directory, which must be opened again afterwards. The store
+    /// must have been stopped. Returns `false` if the disk is full.
+    pub(super) fn install(
+        &mut self,
+        maintenance: &mut Maintenance,
+        snapshot: &mut ReceivedSnapshot,
+    ) -> Result<bool, String> {
+        self.writer.sync();
+        if self.writer.is_poisoned() {
+            return Err(SYNC_FAILED.to_owned());
+        }
+
+        let last_lsn = self.writer.wal().written_lsn();
+        let segment = self.writer.wal().segment();
+        let mut head = snapshot.header.head.clone();
+        let clock_ms = self.parts.read_state.clocks().engine_ms;
+        head.position.lsn = last_lsn;
+        head.position.local_clock_ms = clock_ms.saturating_sub(snapshot.header.elapsed_ms);
+
+        let replacement = Replacement {
+            table: snapshot.table,
+            keeps_own_records: self.log.position.applied.is_some_and(|id| head.may_contain(id)),
+            staged_files: &snapshot.staged_files,
+            staged_ranges: &snapshot.staged_ranges,
+            evictions: snapshot.evictions,
+            last_lsn,
+            segment,
+        };
+        let put_local_rows = |state: &mut _| rows::put_installed(state, &head, &self.log.metadata);
+
+        snapshot.file.may_be_listed = true;
+        while !maintenance.replace_state(&replacement, &put_local_rows)? {
+            // A flushed segment gives its space back before the next one needs any.
+            if !maintenance.flush_oldest_segment() {
+                snapshot.file.may_be_listed = false;
+                return Ok(false);
+            }
+            self.writer.release_segments();
+            self.parts.pool.drain_released();
+        }
+
+        // The start removes the staged files that the snapshot has not used.
+        let vfs = self.parts.vfs.as_ref();
+        for marker in Marker::list(vfs).map_err(|error| error.to_string())? {
+            vfs::remove_if_there(vfs, &marker.name()).map_err(|error| error.to_string())?;
+        }
+        self.parts.read_state.needed_from.store(segment, Ordering::Release);
+        self.writer.retain_from(segment);
+        self.writer.release_segments();
+        self.parts.pool.drain_released();
+        Ok(true)
     }
 }
 

@@ -140,26 +140,23 @@ impl LogView {
         self.state.last = later(self.state.purged, self.state.last);
     }
 
-    /// Restarts the log at the last entry of a snapshot. Returns the later entries if they continue
-    /// the snapshot, because this replica may have acknowledged them.
-    pub(super) fn restart_at(&mut self, applied: Option<EntryId>) -> Vec<Entry> {
-        let is_continued = |id: &EntryId| {
-            self.state.purged == Some(*id) || self.cache.iter().any(|entry| entry.id == *id)
-        };
-        let index = applied.map(|id| id.index);
-        if let Some(id) = applied
-            && self.committed <= index
-            && is_continued(&id)
-        {
-            self.purge(id);
-        } else {
-            self.uncache(0..self.cache.len());
-            self.state.purged = applied;
-            self.state.last = applied;
-        }
+    /// Returns `true` if the log contains the last entry of a snapshot, and has applied no later one.
+    pub(super) fn is_continued_by(&self, id: EntryId) -> bool {
+        let is_in_log = self.state.applied == Some(id) || self.cache.iter().any(|it| it.id == id);
+        is_in_log && self.committed <= Some(id.index)
+    }
 
-        self.committed = index;
-        self.cache.iter().cloned().collect()
+    /// Restarts the log at the last entry of a snapshot. The later entries stay if they continue it.
+    pub(super) fn restart_at(&mut self, applied: Option<EntryId>) {
+        match applied.filter(|id| self.is_continued_by(*id)) {
+            Some(id) => self.purge(id),
+            None => {
+                self.uncache(0..self.cache.len());
+                self.state.purged = applied;
+                self.state.last = applied;
+            }
+        }
+        self.committed = applied.map(|id| id.index);
     }
 
     /// Takes over the applied position of the log.

@@ -19,15 +19,17 @@ use std::time::{Duration, Instant};
 use storage::SubmitError;
 use storage::replica::{Entry, EntryId, EntryPayload, ReplicaCallback, ReplicaError};
 
-use super::export::Source;
-use super::install::StagedCopy;
+use super::fetched::FetchWriter;
+use super::import::ReceivedSnapshot;
 use super::shared::{CLOSED, Operation, SYNC_FAILED, Shared};
 use super::store::Store;
 use super::view::LogView;
 use crate::engine::lock_mutex;
+use crate::files::staged;
 use crate::format::group::{ALIGN, GroupBuilder};
 use crate::format::raft::{self, Control};
 use crate::fs::vfs::{Lock, Vfs};
+use crate::maintenance::Maintenance;
 use crate::open::{self, OpenError};
 use crate::options::Options;
 use crate::raft_log::spans::SpanIndex;
@@ -113,11 +115,11 @@ impl Executor {
     }
 }
 
-/// The progress of an installation. The old store must not write any more.
+/// The progress of an installation, during which the old store has no maintenance.
 enum Installation {
-    /// The directory still consists of the old files.
-    Staged(StagedCopy),
-    /// The directory consists of the new files, and has not been opened.
+    /// The directory still has the old state.
+    Received(Box<ReceivedSnapshot>, Box<Maintenance>),
+    /// The directory has the new state, and has not been opened.
     Committed,
 }
 
@@ -190,6 +192,7 @@ impl Worker {
     fn start_store(&mut self) -> Result<(), OpenError> {
         self.allow_flush_of_applied();
         if self.shared.is_inline {
+            self.store.start_inline();
             return Ok(());
         }
         let shared = self.shared.clone();
@@ -248,6 +251,11 @@ impl Worker {
         let has_worked = self.store.maintain();
         self.run_timers(|store| store.writer.maintain_pool());
         has_worked
+    }
+
+    /// Serves the requests for maintenance, for a replica without threads.
+    pub(super) fn serve_requests(&mut self) {
+        self.store.serve_requests();
     }
 
     /// Reads all files and reports their damage, for a replica without threads.
@@ -310,7 +318,7 @@ impl Worker {
         self.unwritten.clear();
         let applies = self.applies.drain(..).map(|(_, done)| done);
         self.appends.drain(..).chain(applies).for_each(|done| done(Err(error.clone())));
-        self.backlog.drain(..).for_each(|operation| operation.fail(error.clone()));
+        self.backlog.drain(..).for_each(|operation| operation.complete(Err(error.clone())));
     }
 
     /// Completes the accepted operations and releases the directory.
@@ -356,6 +364,7 @@ impl Worker {
             // `write_and_apply` completes the appends and applies of a round together.
             Operation::Append(entries, done) => {
                 self.appends.push(done);
+                self.discard_staged_files();
                 self.accept(entries)?;
                 return Ok(true);
             }
@@ -363,15 +372,15 @@ impl Worker {
                 self.applies.push_back((index, done));
                 return Ok(true);
             }
-            Operation::Install(copy, entries, done) => return self.install(copy, entries, done),
+            Operation::Install(snapshot, done) => return self.install(snapshot, done),
             Operation::SaveMetadata(ref metadata, _) => self.save_metadata(metadata),
             Operation::Truncate(index, _) => self.truncate(index),
             Operation::Purge(id, _) => self.purge(id),
-            Operation::Export(_) => self.write_and_apply().map(|()| true),
+            Operation::Skip(id, _) => self.skip(id),
         };
 
         if result == Ok(true) {
-            self.complete(operation);
+            operation.complete(Ok(()));
         } else {
             // Put the operation back: a later round retries it, or `fail_all` reports the error.
             self.backlog.push_front(operation);
@@ -379,38 +388,42 @@ impl Worker {
         result
     }
 
-    /// Reports the success of an operation.
-    fn complete(&self, operation: Operation) {
-        match operation {
-            Operation::Export(done) => {
-                done(Ok(Box::new(Source::new(self.shared.clone(), &self.store))));
+    /// Removes the files of a snapshot that was given up, because the log continues without it.
+    fn discard_staged_files(&self) {
+        if self.shared.has_staged_files.load(Ordering::Relaxed) {
+            self.shared.has_staged_files.store(false, Ordering::Relaxed);
+            if let Err(error) = staged::discard_all(self.store.parts.vfs.as_ref()) {
+                tracing::warn!(%error, "failed to remove the records of a discarded snapshot");
             }
-            Operation::SaveMetadata(_, done)
-            | Operation::Append(_, done)
-            | Operation::Truncate(_, done)
-            | Operation::Apply(_, done)
-            | Operation::Purge(_, done)
-            | Operation::Install(_, _, done) => done(Ok(())),
         }
+    }
+
+    /// Executes [`Operation::Skip`]. Returns `false` if the disk is full.
+    fn skip(&mut self, id: EntryId) -> Result<bool, String> {
+        if self.applies.back().is_none_or(|(index, _)| *index < id.index) {
+            self.applies.push_back((id.index, Box::new(drop)));
+        }
+        self.write_and_apply()?;
+        Ok(self.store.log.is_applied(id.index) && self.purge(id)?)
     }
 
     /// Executes [`Operation::Install`]. Returns `false` if the disk is full.
     fn install(
         &mut self,
-        mut copy: StagedCopy,
-        entries: Vec<Entry>,
+        snapshot: Box<ReceivedSnapshot>,
         done: ReplicaCallback,
     ) -> Result<bool, String> {
-        let is_finished = self.finish_copy(&mut copy, &entries);
-        if is_finished == Ok(false) {
-            self.backlog.push_front(Operation::Install(copy, entries, done));
+        let is_prepared = self.prepare_installation();
+        if is_prepared == Ok(false) {
+            self.backlog.push_front(Operation::Install(snapshot, done));
             return Ok(false);
         }
 
         // From here on, the operation succeeds or fails together with the waiting appends.
         self.appends.push(done);
-        is_finished?;
-        self.begin_installation(copy);
+        is_prepared?;
+        let maintenance = self.store.stop().ok_or("storage maintenance has stopped")?;
+        self.installation = Some(Installation::Received(snapshot, Box::new(maintenance)));
         self.continue_installation()
     }
 
@@ -454,6 +467,7 @@ impl Worker {
         }
         // Let maintenance flush the segments whose entries are now all applied.
         self.allow_flush_of_applied();
+        self.store.notify_if_completed();
         Ok(())
     }
 
@@ -665,36 +679,45 @@ impl Worker {
         Ok(true)
     }
 
-    /// Prepares a snapshot for its installation. Returns `false` if the disk is full.
-    fn finish_copy(&mut self, copy: &mut StagedCopy, entries: &[Entry]) -> Result<bool, String> {
+    /// Applies the committed entries, whose records stay. Returns `false` if the disk is full.
+    fn prepare_installation(&mut self) -> Result<bool, String> {
         self.shared.resign();
         self.write_and_apply()?;
-        let uuid = self.shared.uuid();
-        let wall_ms = self.store.parts.read_state.clocks().wall_ms;
-        let finished =
-            copy.finish(uuid, wall_ms, self.store.log.metadata.clone(), entries.to_vec());
-        finished.map_err(|error| install_failed(&error))
+        // A single node must refuse the directory from now on.
+        Ok(unless_full(self.store.writer.mark_replicated())?.is_some())
     }
 
-    /// Stops using the directory, which a snapshot and the entries that continue it will replace.
-    fn begin_installation(&mut self, copy: StagedCopy) {
-        self.store.writer.await_sync();
-        self.store.stop();
-        self.store.parts.pins.invalidate();
-        self.installation = Some(Installation::Staged(copy));
-    }
-
-    /// Advances the installation of a snapshot, if one has begun: commits its staged files, and
-    /// then opens them as the new store. Returns `false` if the disk is full.
-    fn continue_installation(&mut self) -> Result<bool, String> {
-        let Some(installation) = &mut self.installation else { return Ok(true) };
-        if let Installation::Staged(copy) = installation {
-            let is_committed = copy.commit().map_err(|error| install_failed(&error))?;
-            if !is_committed {
-                self.report_full_disk();
+    /// Tries to commit the state of a received snapshot. Returns `false` if the disk is full.
+    fn commit_installation(&mut self) -> Result<bool, String> {
+        if let Some(Installation::Received(snapshot, maintenance)) = &mut self.installation {
+            let installed = self.store.install(maintenance, snapshot);
+            if !installed.map_err(|error| install_failed(&error))? {
                 return Ok(false);
             }
             self.installation = Some(Installation::Committed);
+        }
+        Ok(true)
+    }
+
+    /// Advances the installation of a snapshot, if one has begun: commits its state, and then opens
+    /// the directory as the new store. Returns `false` if the disk is full.
+    fn continue_installation(&mut self) -> Result<bool, String> {
+        if self.installation.is_none() {
+            return Ok(true);
+        }
+        // The flushed segments that are kept for other replicas make room.
+        if !self.commit_installation()?
+            && let Some(applied) = self.store.log.position.applied
+        {
+            self.purge(applied)?;
+            self.store.parts.pool.drain_released();
+        }
+        // So do the reserved segments, because no entry is written before the installation ends.
+        while !self.commit_installation()? {
+            if !self.store.parts.pool.release_reserved_file() {
+                self.report_full_disk();
+                return Ok(false);
+            }
         }
 
         let seed = u128::from_le_bytes(self.shared.uuid());
@@ -718,9 +741,14 @@ impl Worker {
     /// Switches to the store of an installed snapshot. Only the reader threads are kept.
     fn end_installation(&mut self, store: Store, spans: SpanIndex) -> Result<(), String> {
         let readers = self.store.parts.readers.clone();
+        let reserve_bytes = self.store.parts.pool.reserve.required_bytes();
         self.installation = None;
         self.store = store;
         self.store.parts.readers = readers;
+        // A start creates only a small reserve, and entries would take the rest of its space.
+        if self.store.parts.pool.reserve.restore_to(reserve_bytes).is_err() {
+            self.report_full_disk();
+        }
         self.unwritten.clear();
         self.next_group = self.store.log.next_group();
 
@@ -728,14 +756,17 @@ impl Worker {
         let mut front = self.shared.lock();
         let old_parts = std::mem::replace(&mut front.parts, self.store.parts.clone());
         let old_segments = std::mem::replace(&mut front.segments, self.store.writer.segments());
+        let fetch_writer = FetchWriter::new(self.store.parts.clone(), self.shared.is_inline);
+        let old_writer = std::mem::replace(&mut front.fetch_writer, Arc::new(fetch_writer.into()));
         front.view.spans = spans;
         front.view.state.has_data = has_data;
-        // `finish_copy` has ended the epoch.
+        // `prepare_installation` has ended the epoch.
         let is_leader = false;
         front.view.set_applied(&self.store.log, is_leader);
         drop(front);
         // Dropping these can close files, which must not happen under the lock.
         drop(old_parts);
+        drop(old_writer);
         drop(old_segments);
 
         // Complete the waiting applies, because the snapshot contains their entries.

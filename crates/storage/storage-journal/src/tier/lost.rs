@@ -34,11 +34,22 @@ impl LostObject {
     }
 }
 
+/// The result of the last request for an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ObjectTest {
+    /// There has been none recently.
+    Pending,
+    Readable,
+    Lost,
+    /// The store has not answered, which says nothing about the object.
+    Unreachable,
+}
+
 #[derive(Debug, Default)]
 struct Objects {
     lost: BTreeMap<u64, LostObject>,
-    /// The time at which each object was last uploaded or tested.
-    seen: HashMap<u64, Instant>,
+    /// The time at which each object was last uploaded or tested, and whether that has succeeded.
+    seen: HashMap<u64, (Instant, bool)>,
     testing: Vec<u64>,
 }
 
@@ -65,7 +76,7 @@ impl LostObjects {
             None => drop(objects.lost.remove(&id)),
         }
 
-        objects.seen.insert(id, Instant::now());
+        objects.seen.insert(id, (Instant::now(), error.is_none()));
     }
 
     /// Stops counting an object as lost, because it exists or is no longer needed.
@@ -88,7 +99,7 @@ impl LostObjects {
     /// Forgets the outdated tests, and the oldest lost objects that are no longer needed.
     pub(crate) fn prune(&self, is_needed: impl Fn(u64) -> bool) {
         let mut objects = lock(&self.0);
-        objects.seen.retain(|_, at| at.elapsed() < SEEN_DURATION);
+        objects.seen.retain(|_, (at, _)| at.elapsed() < SEEN_DURATION);
         while objects.lost.first_key_value().is_some_and(|(id, _)| !is_needed(*id)) {
             objects.lost.pop_first();
         }
@@ -154,12 +165,27 @@ impl LostObjects {
         }
     }
 
-    /// Returns `true` if an object was uploaded or tested recently ("seen") and is not lost. A test
-    /// that failed because of an outage counts too.
+    /// Returns `true` if no further test can start now.
+    pub(crate) fn is_testing_at_limit(&self) -> bool {
+        lock(&self.0).testing.len() >= TESTS_MAX
+    }
+
+    /// Makes the next [`Self::test`] of an object send a request.
+    pub(crate) fn forget_test(&self, id: u64) {
+        lock(&self.0).seen.remove(&id);
+    }
+
+    /// Returns the result of a recent upload or test of an object.
     ///
-    /// For an object that was not seen, it starts a test, which reads the last byte. It does not
-    /// wait for the result, so the caller must ask again later.
-    pub(crate) fn confirm(&self, store: &dyn ObjectStore, id: u64, object: &ObjectInfo) -> bool {
+    /// Without one, it starts a test, which reads the last byte. It does not wait for the result, so
+    /// the caller must ask again after `on_tested`.
+    pub(crate) fn test(
+        &self,
+        store: &dyn ObjectStore,
+        id: u64,
+        object: &ObjectInfo,
+        on_tested: impl FnOnce() + Send + 'static,
+    ) -> ObjectTest {
         let mut objects = lock(&self.0);
         if !objects.seen.contains_key(&id)
             && !objects.testing.contains(&id)
@@ -173,12 +199,18 @@ impl LostObjects {
             let done = move |result: Result<Bytes, ObjectError>| {
                 tracker.note(id, result.as_ref().err());
                 lock(&tracker.0).testing.retain(|other| *other != id);
+                on_tested();
             };
             let last_byte = object.length.saturating_sub(1)..object.length;
             store.get(object, last_byte, Box::new(done));
             objects = lock(&self.0);
         }
 
-        objects.seen.contains_key(&id) && !objects.lost.contains_key(&id)
+        match objects.seen.get(&id) {
+            None => ObjectTest::Pending,
+            Some(_) if objects.lost.contains_key(&id) => ObjectTest::Lost,
+            Some((_, true)) => ObjectTest::Readable,
+            Some((_, false)) => ObjectTest::Unreachable,
+        }
     }
 }

@@ -180,7 +180,7 @@ impl ObjectBuilder {
     /// Returns the extent in a data file that contains an offset.
     fn local_extent(&self, log: LogId, offset: Offset) -> Option<Extent> {
         let extent = self.read_state.state().extent_from(log, offset);
-        extent.filter(|extent| !extent.is_evicted() && extent.base <= offset)
+        extent.filter(|extent| extent.is_local() && extent.base <= offset)
     }
 
     /// Reads the next batches of an object's extent from the disk, if it has an intact copy.

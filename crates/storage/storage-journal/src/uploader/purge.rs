@@ -32,8 +32,7 @@ fn purge_unrepaired(
     log: LogId,
     below: Offset,
 ) -> Result<u64, SubmitError> {
-    let lost = read_state.repairs().into_iter().flat_map(|repairs| repairs.lost());
-    let ranges: Vec<_> = lost
+    let ranges: Vec<_> = (read_state.lost_records().into_iter())
         .filter(|(other, offsets)| *other == log && offsets.end <= below)
         .map(|(_, offsets)| offsets)
         .collect();

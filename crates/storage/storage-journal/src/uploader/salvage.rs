@@ -187,7 +187,7 @@ fn read_from_disk(
         // Live records that are in no extent are still in the WAL.
         let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(false) };
         let part = from.max(extent.base)..end.min(extent.last + 1);
-        if extent.is_evicted() {
+        if !extent.is_local() {
             missing_on_disk.0.borrow_mut().push(part);
         } else {
             match read(&files, &extent, part, batches) {

@@ -98,7 +98,7 @@ fn evicted_prefix(
         if state.live_in(log, stored.extent.base, stored.extent.last) == 0 {
             continue;
         }
-        let Some(extent) = tier_rows::part_of(&stored.extent, &range) else { break };
+        let Some(extent) = stored.extent.part(&range) else { break };
         let skips_records = state.visible_in(log, range.start..extent.base) > 0;
         let is_evicted =
             state.extent_from(log, extent.base).is_some_and(|local| local.is_evicted());
@@ -174,8 +174,7 @@ pub(crate) fn export(
     hold_objects(&*tier.store, engine, epoch, &rows)?;
 
     push_row(&mut evicted, epoch.put());
-    let exported_extents =
-        local_extents.iter().filter_map(|extent| tier_rows::part_of(extent, &offsets));
+    let exported_extents = local_extents.iter().filter_map(|extent| extent.part(&offsets));
     evicted.extents.extend(exported_extents);
     evicted.subjects.sort_unstable_by_key(|(_, last)| *last);
     evicted.clock_ms = engine.clock_ms();

@@ -385,8 +385,9 @@ impl Chain {
         let on_disk = open_segments(vfs, &names, needed_from, &mut leftovers)?;
 
         let newest = on_disk.last().map(|(segment, _)| segment.header);
-        let is_installing = names.iter().any(|name| name.starts_with(segment::INSTALL_PREFIX));
-        if !is_replica && (is_installing || newest.is_some_and(|header| header.is_replicated)) {
+        let is_being_set_aside = names.iter().any(|name| name == segment::SET_ASIDE_MARKER);
+        if !is_replica && (is_being_set_aside || newest.is_some_and(|header| header.is_replicated))
+        {
             return Err(OpenError::Replicated);
         }
         let is_end_missing = match newest {

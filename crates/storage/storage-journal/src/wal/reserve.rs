@@ -83,6 +83,11 @@ impl Reserve {
         self.released_bytes.load(Ordering::Acquire) > 0
     }
 
+    /// Returns the length of the file, or the one that it had when it was released.
+    pub(crate) fn required_bytes(&self) -> u64 {
+        self.bytes().max(self.released_bytes.load(Ordering::Acquire))
+    }
+
     /// Deletes the file to release its space. Returns `false` if there is no file.
     pub(crate) fn release(&self) -> bool {
         let _file = self.lock_file();
@@ -117,6 +122,19 @@ impl Reserve {
             self.released_bytes.store(0, Ordering::Release);
         }
         Ok(())
+    }
+
+    /// Like [`Self::restore`], for a reserve that had `length` before the directory was opened.
+    ///
+    /// # Errors
+    ///
+    /// Returns any I/O error. The reserve then counts as released.
+    pub(crate) fn restore_to(&self, length: u64) -> io::Result<()> {
+        if self.required_bytes() < length {
+            self.release();
+            self.released_bytes.store(length, Ordering::Release);
+        }
+        self.restore()
     }
 
     /// Creates the file for `need`, unless it exists.

@@ -294,10 +294,10 @@ pub(crate) fn parse_name(name: &str) -> Option<u64> {
     name.strip_suffix(".seg")?.parse().ok()
 }
 
-/// The prefix of the files that mark an unfinished installation of a snapshot.
-pub(crate) const INSTALL_PREFIX: &str = "install.";
+/// The file that exists while the files of a damaged replica are being renamed.
+pub(crate) const SET_ASIDE_MARKER: &str = "set-aside";
 
-/// Returns `true` if the newest readable segment or an unfinished installation shows that the
+/// Returns `true` if the newest readable segment or that marker shows that the
 /// directory belongs to a replica.
 pub(crate) fn is_replicated(vfs: &dyn Vfs) -> io::Result<bool> {
     let read_header = |name: &String| {
@@ -306,8 +306,8 @@ pub(crate) fn is_replicated(vfs: &dyn Vfs) -> io::Result<bool> {
     };
     let names = vfs.list("")?;
     let newest = names.iter().rev().filter(|name| parse_name(name).is_some()).find_map(read_header);
-    let is_installing = names.iter().any(|name| name.starts_with(INSTALL_PREFIX));
-    Ok(is_installing || newest.is_some_and(|header| header.is_replicated))
+    let is_being_set_aside = names.iter().any(|name| name == SET_ASIDE_MARKER);
+    Ok(is_being_set_aside || newest.is_some_and(|header| header.is_replicated))
 }
 
 /// Returns the temporary name under which a segment is written.

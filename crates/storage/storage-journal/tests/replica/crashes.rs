@@ -4,13 +4,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, Replica, ReplicaError};
+use storage::replica::{
+    Completeness, Entry, EntryId, EntryPayload, PlannedGroup, RecordFetch, Replica, ReplicaError,
+};
 use storage::suite::{Generator, Model};
 use storage_journal::random::Random;
 use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::{JournalReplica, Options};
 
-use crate::node::{Node, entry, export, install, options, submit, wait};
+use crate::node::{Node, entry, export, fetch, install, options, submit, try_transfer, wait};
 
 /// What a leader has committed.
 #[derive(Default)]
@@ -20,6 +22,8 @@ struct Script {
     digests: Vec<u64>,
     /// The applied index and the chunks of snapshots, each taken with one more entry in the WAL.
     snapshots: Vec<(usize, Vec<Bytes>)>,
+    /// For each snapshot, a replica that has applied the same entries.
+    senders: Vec<Node>,
 }
 
 impl Script {
@@ -61,7 +65,20 @@ impl Script {
         assert_eq!(model.difference(engine.as_ref()), None, "seed {seed}");
         script.entries = leader.entries();
         assert_eq!(script.entries.len(), script.digests.len());
+        for (index, _) in &script.snapshots {
+            let sender = Node::new(seed);
+            sender.follow(&script.entries[..=*index]);
+            sender.maintain();
+            script.senders.push(sender);
+        }
         script
+    }
+
+    /// Returns the newest sender whose entries a replica has applied.
+    fn sender_for(&self, replica: &JournalReplica) -> Option<&JournalReplica> {
+        let applied = |replica: &JournalReplica| replica.state().applied.map(|id| id.index);
+        let mut senders = self.senders.iter().map(|sender| &sender.replica);
+        senders.rfind(|sender| applied(sender) <= applied(replica))
     }
 
     fn commit(&mut self, leader: &Node, entry: Entry) {
@@ -96,6 +113,8 @@ enum Step {
     Idle,
     Purge,
     Install,
+    /// Fetches some of the missing records.
+    Fetch,
 }
 
 struct Follower<'a> {
@@ -208,6 +227,14 @@ impl<'a> Follower<'a> {
                 self.committed = index + 1;
                 install(replica, chunks)
             }
+            Step::Fetch => {
+                let Some(sender) = script.sender_for(replica) else { return Ok(()) };
+                let missing = wait(|done| replica.missing_records(done))?;
+                let mut ranges = Vec::from(missing.ranges().clone());
+                ranges.retain(|_| self.random.chance(70));
+                try_transfer(replica, sender, &mut RecordFetch::new(ranges, 0), usize::MAX)
+                    .map(drop)
+            }
         }
     }
 
@@ -262,7 +289,19 @@ impl<'a> Follower<'a> {
         assert!(applied >= state.purged.map(|id| id.index), "{context}");
         let Some(index) = applied.map(|index| index as usize) else { return };
         assert!(index < self.committed, "{context}: an uncommitted entry was applied");
-        assert_eq!(self.replica.digest(), Ok((applied, self.script.digests[index])), "{context}");
+        if self.replica.completeness() == Completeness::Complete {
+            assert_eq!(
+                self.replica.digest(),
+                Ok((applied, self.script.digests[index])),
+                "{context}"
+            );
+        } else {
+            // A copy is completed, so that the history continues with the missing records.
+            let copy = Node::open(self.disk.fork(0), options());
+            fetch(&copy.replica, self.script.sender_for(&copy.replica).expect("has a snapshot"));
+            let (index, digest) = copy.digest();
+            assert_eq!(digest, self.script.digests[index.expect("applied") as usize], "{context}");
+        }
         let membership = self.script.entries[..=index].iter().rev().find_map(|entry| {
             let EntryPayload::Membership(members) = &entry.payload else { return None };
             Some((entry.id, members.clone()))
@@ -279,7 +318,8 @@ impl<'a> Follower<'a> {
             68..73 => Step::Vote,
             73..87 => Step::Maintain,
             87..91 => Step::Idle,
-            91..99 => Step::Purge,
+            91..96 => Step::Purge,
+            96..98 => Step::Fetch,
             _ => Step::Install,
         }
     }
@@ -311,14 +351,14 @@ fn follower_matches_the_leader_after_random_crashes() {
 
 #[test]
 fn follower_matches_the_leader_after_a_crash_at_every_operation() {
-    use Step::{Append, AppendStale, Apply, Install, Maintain, Purge, Truncate, Vote};
+    use Step::{Append, AppendStale, Apply, Fetch, Install, Maintain, Purge, Truncate, Vote};
     let script = Script::new(77, 100);
     let mut first = Follower::new(&script, SimFs::new(1), 1, Log::default(), 0);
     for step in [Append(2), Apply(1)].repeat(25) {
         first.step(step, "setup");
     }
-    let steps = [Vote, AppendStale, Truncate, Append(3), Apply(1), Maintain, Purge, Append(40)];
-    let steps = [&steps[..], &[Install, Apply(0), Maintain]].concat();
+    let steps = [Vote, AppendStale, Truncate, Append(3), Apply(1), Maintain, Purge, Append(10)];
+    let steps = [&steps[..], &[Install, Append(5), Fetch, Apply(0), Fetch, Maintain]].concat();
     for operations in 0.. {
         let disk = first.disk.fork(operations);
         let log = first.log.clone();

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use storage::replica::{EntryPayload, RecordRange, Replica, ReplicaHealth};
+use storage::replica::{Completeness, EntryPayload, RecordRange, Replica, ReplicaHealth};
 use storage::{Engine, LogId, Op, ReadError, ReadLimits, RefTarget, WriteMode};
 use storage_journal::inspect::DataDir;
 use storage_journal::sim::{CrashModel, SimFs};
@@ -10,7 +10,7 @@ use storage_journal::vfs::Vfs;
 use storage_journal::{JournalEngine, JournalReplica, OpenError};
 
 use crate::node::{
-    LOG, Node, create, entry, export, install, options, record, submit, wait, write,
+    LOG, Node, create, entry, export, fetch, install, options, record, submit, wait, write,
 };
 
 /// Returns replicas with the same 100 records, most of which are in data files.
@@ -36,11 +36,7 @@ fn repair(node: &Node, peers: &[&Node]) {
     for _ in 0..5 {
         node.maintain();
         for peer in peers {
-            for range in node.replica.missing_records() {
-                if let Ok(records) = wait(|done| peer.replica.export_records(range, done)) {
-                    wait(|done| node.replica.import_records(records, done)).expect("imports");
-                }
-            }
+            fetch(&node.replica, &peer.replica);
         }
         node.replica.end_fetch_round();
         if let Some(index) = node.replica.purgeable(0) {
@@ -48,6 +44,10 @@ fn repair(node: &Node, peers: &[&Node]) {
             wait(|done| node.replica.purge(id, done)).expect("purges");
         }
     }
+}
+
+fn missing(node: &Node) -> Vec<RecordRange> {
+    wait(|done| node.replica.missing_records(done)).expect("lists").ranges().clone().into()
 }
 
 fn assert_intact(node: Node, expected: (Option<u64>, u64)) {
@@ -146,18 +146,17 @@ fn missing_file_is_fetched_from_peers_that_are_damaged_in_other_places() {
 }
 
 #[test]
-fn damage_is_remembered_across_a_restart_and_is_not_sent_in_a_snapshot() {
+fn damage_is_remembered_across_a_restart_and_is_not_sent_to_another_replica() {
     let [node, peer] = replicas();
     flip(&node, ".pack", 0, 9_000);
-    let mut source = wait(|done| node.replica.export(done)).expect("exports");
-    while let Ok(chunk) = wait(|done| source.next_chunk(done)) {
-        assert!(chunk.is_some(), "the damage was sent");
-    }
+    let new = Node::new(5);
+    install(&new.replica, &export(&node.replica)).expect("installs");
+    fetch(&new.replica, &node.replica);
+    assert!(matches!(new.replica.completeness(), Completeness::Missing(_)));
     node.maintain();
     node.replica.close();
     let node = node.crash(CrashModel::Kill);
     assert_eq!(node.replica.damage().len(), 1);
-    assert!(wait(|done| node.replica.export(done)).is_err());
     repair(&node, &[&peer]);
     assert_intact(node, peer.digest());
 }
@@ -192,10 +191,10 @@ fn deleting_the_damaged_records_ends_a_repair_without_a_peer() {
     flip(&node, ".pack", 0, 9_000);
     node.replica.scan_files();
     repair(&node, &[]);
-    assert!(!node.replica.missing_records().is_empty());
+    assert!(!missing(&node).is_empty());
     node.commit(node.lead().as_ref(), write(Op::Trim { log: LOG, first: 100 })).expect("trims");
     repair(&node, &[]);
-    assert_eq!((node.replica.damage(), node.replica.missing_records()), (Vec::new(), Vec::new()));
+    assert_eq!((node.replica.damage(), missing(&node)), (Vec::new(), Vec::new()));
 }
 
 /// Removes the largest pack of a replica, and returns its name.
@@ -214,7 +213,7 @@ fn only_the_records_that_no_peer_can_read_are_lost() {
     assert!(peer.disk.flip_bit(&pack, 1_000, 0));
     node.maintain();
     let engine = node.lead();
-    let [requested] = &node.replica.missing_records()[..] else { panic!("one range") };
+    let [requested] = &missing(&node)[..] else { panic!("one range") };
     assert_eq!(engine.lost_offsets(), [], "no peer has been asked");
     repair(&node, &[&peer]);
     let [(LOG, lost)] = &engine.lost_offsets()[..] else { panic!("one range") };
@@ -240,13 +239,7 @@ fn purge_of_lost_records_ends_the_repair_although_a_queue_pins_them() {
         node.replica.scan_files();
         repair(&node, &[]);
         let [(LOG, lost)] = &engine.lost_offsets()[..] else { panic!("{suffix}: one range") };
-        let purged = std::thread::scope(|scope| {
-            let purge = scope.spawn(|| engine.purge_lost(LOG, u64::MAX));
-            while !purge.is_finished() {
-                node.follow(node.proposal().as_slice());
-            }
-            purge.join().expect("no panic")
-        });
+        let purged = node.while_committing(|| engine.purge_lost(LOG, u64::MAX));
         assert_eq!(purged, Ok(lost.end - lost.start));
         repair(&node, &[]);
         assert_eq!((node.replica.damage(), engine.lost_offsets()), (Vec::new(), Vec::new()));
@@ -265,14 +258,14 @@ fn peer_that_lags_sends_only_the_records_that_it_has_applied() {
     let expected = node.digest();
     let (node, _) = lose_pack(node);
     node.maintain();
-    let [requested] = &node.replica.missing_records()[..] else { panic!("one range") };
+    let [requested] = &missing(&node)[..] else { panic!("one range") };
     // An epoch and the creation of the log precede the records.
     let end = requested.offsets.start + 5;
     let (applied, later) = entries.split_at(2 + end as usize);
     lagging.follow(applied);
     repair(&node, &[&lagging]);
     let rest = RecordRange { log: LOG, offsets: end..requested.offsets.end };
-    assert_eq!(node.replica.missing_records(), [rest]);
+    assert_eq!(missing(&node), [rest]);
     lagging.follow(later);
     repair(&node, &[&lagging]);
     assert_intact(node, expected);
@@ -309,7 +302,7 @@ fn missing_flushed_segment_only_shortens_the_log() {
 }
 
 #[test]
-fn replica_that_cannot_open_keeps_its_files_until_it_has_a_snapshot() {
+fn replica_that_cannot_open_keeps_its_files_until_it_is_complete() {
     let [node, peer] = replicas();
     node.replica.close();
     (200..203).for_each(|byte| flip(&node, ".seg", 1, 8192 + byte));
@@ -322,6 +315,9 @@ fn replica_that_cannot_open_keeps_its_files_until_it_has_a_snapshot() {
     let node = node.crash(CrashModel::Power);
     assert_eq!((node.replica.state().last, node.files(".pack.damaged").len()), (None, packs));
     install(&node.replica, &export(&peer.replica)).expect("installs");
+    node.maintain();
+    assert_eq!(node.files(".pack.damaged").len(), packs);
+    fetch(&node.replica, &peer.replica);
     assert!(node.files(".damaged").is_empty());
     assert_intact(node, peer.digest());
 }

@@ -10,7 +10,7 @@ use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::vfs::{self, Vfs};
 use storage_journal::{FileSet, JournalEngine, OnDamage, OpenError, Options, detach};
 
-use crate::node::{LOG, Node, create, export, install, options, record, submit, wait};
+use crate::node::{LOG, Node, create, options, record, submit, wait};
 
 fn single(disk: &SimFs) -> Result<JournalEngine, OpenError> {
     let options = Options { on_damage: OnDamage::Quarantine, ..options() };
@@ -43,7 +43,7 @@ fn single_node_becomes_a_replica_with_its_data() {
         let state = leader.replica.state();
         assert!(state.has_data && state.last.is_none() && !follower.replica.state().has_data);
         let engine = leader.lead();
-        install(&follower.replica, &export(&leader.replica)).expect("installs");
+        crate::node::copy(&follower.replica, &leader.replica);
         let appended = leader.commit(engine.as_ref(), record(10)).expect("appends");
         assert!(appended.appended[0].base > 1 << 20, "the log resumes after its lease");
         follower.follow(&leader.entries()[1..]);

@@ -5,7 +5,7 @@ use storage::replica::{EntryPayload, Replica, ReplicaHealth};
 use storage::{Op, SubmitError};
 use storage_journal::sim::{CrashModel, Fault};
 
-use crate::node::{LOG, Node, entry, export, record, start, submit, wait, write};
+use crate::node::{LOG, Node, entry, export, fetch, record, start, submit, wait, write};
 
 fn has_failed(node: &Node) -> bool {
     matches!(node.replica.health(), ReplicaHealth::Failed(_))
@@ -88,9 +88,11 @@ fn installation_continues_after_a_full_disk_at_every_operation() {
     leader.fill(30);
     leader.maintain();
     let chunks = export(&leader.replica);
+    let mut refused = 0;
     let mut delayed = 0;
-    for after in 0..40 {
+    for after in 0..80 {
         let follower = Node::new(2);
+        follower.follow(&leader.entries()[..12]);
         let mut sink = follower.replica.import();
         for chunk in &chunks {
             wait(|done| sink.write_chunk(chunk.clone(), done)).expect("receives");
@@ -98,14 +100,18 @@ fn installation_continues_after_a_full_disk_at_every_operation() {
         follower.disk.inject(Fault::NoSpace, after);
         let installed = start(|done| sink.install(done));
         follower.disk.clear_faults();
+        refused += follower.disk.counts_since_start().full;
         let result = installed.try_recv().or_else(|_| {
             delayed += 1;
             follower.replica.idle();
             installed.try_recv()
         });
         assert_eq!(result, Ok(Ok(())), "the disk is full after {after} operations");
+        follower.maintain();
+        follower.replica.idle();
+        fetch(&follower.replica, &leader.replica);
         assert_eq!(follower.digest(), leader.digest());
         assert_eq!(follower.crash(CrashModel::Power).digest(), leader.digest());
     }
-    assert!(delayed > 3, "only {delayed} installations have waited");
+    assert!(refused > 5 && delayed > 0, "{refused} were refused, and {delayed} have waited");
 }

@@ -9,7 +9,7 @@ use storage_journal::sim::{CrashModel, SimFs};
 use storage_journal::{JournalReplica, Options};
 
 use crate::node::{
-    LOG, Node, create, entry, export, install, options, record, submit, wait, write,
+    LOG, Node, create, entry, export, fetch, install, options, record, submit, wait, write,
 };
 
 #[derive(Debug)]
@@ -97,6 +97,7 @@ fn threaded_replicas_agree_after_pipelined_writes_and_a_snapshot() {
     let last = rest.last().expect("entries after the snapshot").id.index;
     follower.append(rest, Box::new(drop));
     wait(|done| follower.apply(last, done)).expect("applies");
+    fetch(follower.as_ref(), leader.as_ref());
     let deadline = Instant::now() + Duration::from_secs(20);
     while leader.purgeable(u64::MAX).is_none() {
         assert!(Instant::now() < deadline, "the leader has not flushed");

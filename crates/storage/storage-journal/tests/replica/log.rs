@@ -1,12 +1,11 @@
 //! Reading, retaining and purging entries, and snapshots.
 
-use bytes::Bytes;
+use storage::Engine;
 use storage::replica::{EntryId, EntryPayload, Replica, ReplicaHealth};
-use storage::{Engine, Op};
 use storage_journal::Options;
 use storage_journal::sim::{CrashModel, SimFs};
 
-use crate::node::{LOG, Node, entry, export, install, options, record, wait, write};
+use crate::node::{LOG, Node, entry, export, fetch, options, wait};
 
 #[test]
 fn recovery_applies_committed_entries_and_keeps_the_others_readable() {
@@ -102,77 +101,6 @@ fn committed_entry_cannot_be_truncated_or_overwritten() {
 }
 
 #[test]
-fn snapshot_is_pinned_while_its_sender_flushes_merges_and_purges() {
-    let leader = Node::new(1);
-    let follower = Node::new(2);
-    let engine = leader.fill(100);
-    leader.maintain();
-    let digest = leader.digest();
-    let packs = leader.files(".pack");
-    let before = leader.disk.counts();
-    let mut source = wait(|done| leader.replica.export(done)).expect("exports");
-    assert_eq!(leader.disk.counts(), before, "the export is free until its first chunk");
-    leader.commit(engine.as_ref(), write(Op::Trim { log: LOG, first: 100 })).expect("trims");
-    for _ in 0..100 {
-        leader.commit(engine.as_ref(), record(3_000)).expect("appends");
-        leader.maintain();
-        leader.replica.purgeable(u64::MAX).into_iter().for_each(|index| leader.purge(index));
-    }
-    let chunks: Vec<_> =
-        std::iter::from_fn(|| wait(|done| source.next_chunk(done)).expect("reads")).collect();
-    wait(|done| follower.replica.save_metadata(Bytes::from("vote"), done)).expect("saves");
-    install(&follower.replica, &chunks).expect("installs");
-    let state = follower.replica.state();
-    assert_eq!([state.purged, state.last, state.applied], [source.applied(); 3]);
-    assert_eq!((follower.digest(), state.metadata, state.has_data), (digest, "vote".into(), true));
-    assert!(!packs.is_empty() && packs.iter().all(|name| leader.files(".pack").contains(name)));
-    drop(source);
-    assert!(packs.iter().all(|name| !leader.files(".pack").contains(name)));
-}
-
-/// Transfers a snapshot without the files that the receiver has kept. Returns the sink and the bytes.
-fn resume(sender: &Node, receiver: &Node) -> (Box<dyn storage::replica::SnapshotSink>, usize) {
-    let mut sink = receiver.replica.import();
-    let kept = wait(|done| sink.resume(done)).expect("lists");
-    let mut source = wait(|done| sender.replica.export(done)).expect("exports");
-    wait(|done| source.omit(kept, done)).expect("omits");
-
-    let mut bytes = 0;
-    while let Some(chunk) = wait(|done| source.next_chunk(done)).expect("reads") {
-        bytes += chunk.len();
-        wait(|done| sink.write_chunk(chunk, done)).expect("stages");
-    }
-    (sink, bytes)
-}
-
-#[test]
-fn resumed_snapshot_omits_only_the_files_with_the_same_content() {
-    let first = Node::new(1);
-    first.fill(100);
-    first.maintain();
-    let other = Node::new(3);
-    let engine = other.fill(0);
-    for _ in 0..100 {
-        other.commit(engine.as_ref(), record(2_999)).expect("appends");
-    }
-    other.maintain();
-
-    for (sender, has_same_files) in [(&first, true), (&other, false)] {
-        let receiver = Node::new(2);
-        drop(resume(&first, &receiver));
-        let receiver = receiver.crash(CrashModel::Kill);
-        assert!(!receiver.files(".kept").is_empty());
-
-        let (sink, bytes) = resume(sender, &receiver);
-        let whole: usize = export(&sender.replica).iter().map(Bytes::len).sum();
-        assert_eq!(bytes < whole, has_same_files);
-        wait(|done| sink.install(done)).expect("installs");
-        assert_eq!(receiver.digest(), sender.digest());
-        assert!(receiver.files(".kept").is_empty());
-    }
-}
-
-#[test]
 fn snapshot_waits_for_disk_space_before_it_is_installed() {
     let leader = Node::new(1);
     let follower = Node::new(2);
@@ -187,25 +115,6 @@ fn snapshot_waits_for_disk_space_before_it_is_installed() {
     follower.disk.set_capacity(None);
     follower.maintain();
     installed.try_recv().expect("has ended").expect("installs");
+    fetch(&follower.replica, &leader.replica);
     assert_eq!(follower.digest(), leader.digest());
-}
-
-#[test]
-fn corrupt_or_incomplete_snapshot_is_refused_and_leaves_no_files() {
-    let leader = Node::new(1);
-    let follower = Node::new(2);
-    leader.fill(40);
-    let chunks = export(&leader.replica);
-    let mut flipped = chunks.clone();
-    let mut swapped = chunks.clone();
-    let mut bytes = chunks[2].to_vec();
-    bytes[9_000] ^= 1;
-    flipped[2] = bytes.into();
-    swapped.swap(1, 2);
-    for chunks in [&flipped[..], &swapped, &chunks[..chunks.len() - 1], &[]] {
-        install(&follower.replica, chunks).expect_err("refused");
-        assert_eq!(follower.files(".import"), [""; 0]);
-    }
-    assert_eq!(follower.replica.health(), ReplicaHealth::Good);
-    install(&follower.replica, &chunks).expect("installs");
 }

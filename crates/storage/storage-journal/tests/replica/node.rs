@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use storage::replica::{
-    Entry, EntryId, EntryPayload, PlannedGroup, Proposer, Replica, ReplicaCallback, ReplicaError,
+    Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordFetch, RecordSink, Replica,
+    ReplicaCallback, ReplicaError,
 };
 use storage::{
     Append, Body, Committed, Engine, LogId, Op, StoredRecord, SubmitError, WriteBatch, WriteMode,
@@ -180,6 +181,17 @@ impl Node {
         outcome.try_recv().expect("the write has completed")
     }
 
+    /// Runs work that waits for its writes on another thread, and commits them.
+    pub(crate) fn while_committing<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        std::thread::scope(|scope| {
+            let work = scope.spawn(work);
+            while !work.is_finished() {
+                self.follow(self.proposal().as_slice());
+            }
+            work.join().expect("no panic")
+        })
+    }
+
     /// Leads an epoch that creates [`LOG`] and appends records of 3,000 bytes.
     pub(crate) fn fill(&self, records: usize) -> Arc<dyn Engine> {
         let engine = self.lead();
@@ -208,4 +220,43 @@ pub(crate) fn install(replica: &dyn Replica, chunks: &[Bytes]) -> Result<(), Rep
         wait(|done| sink.write_chunk(chunk.clone(), done))?;
     }
     wait(|done| sink.install(done))
+}
+
+/// Makes at most `requests` of a pass, and commits their records. Returns the transferred bytes.
+pub(crate) fn try_transfer(
+    receiver: &dyn RecordSink,
+    sender: &dyn Replica,
+    ranges: &mut RecordFetch,
+    requests: usize,
+) -> Result<usize, ReplicaError> {
+    let mut bytes = 0;
+    for _ in 0..requests {
+        let Some(request) = ranges.request() else { break };
+        let records = wait(|done| sender.export_records(request, done)).expect("reads");
+        ranges.advance(&records, Duration::from_millis(100)).expect("fits");
+        bytes += records.chunks.iter().map(Bytes::len).sum::<usize>();
+        wait(|done| receiver.import_records(records, done))?;
+    }
+    wait(|done| receiver.commit_records(done)).map(|()| bytes)
+}
+
+pub(crate) fn transfer(
+    receiver: &dyn RecordSink,
+    sender: &dyn Replica,
+    ranges: &mut RecordFetch,
+    requests: usize,
+) -> usize {
+    try_transfer(receiver, sender, ranges, requests).expect("stores the records")
+}
+
+/// Asks a sender for all missing records, as the consensus does. Returns the transferred bytes.
+pub(crate) fn fetch(receiver: &dyn Replica, sender: &dyn Replica) -> usize {
+    let mut missing = wait(|done| receiver.missing_records(done)).expect("lists");
+    transfer(receiver, sender, &mut missing, usize::MAX)
+}
+
+/// Installs a snapshot of a sender, and fetches its records.
+pub(crate) fn copy(receiver: &dyn Replica, sender: &dyn Replica) {
+    install(receiver, &export(sender)).expect("installs");
+    fetch(receiver, sender);
 }

@@ -173,8 +173,7 @@ impl<P: Location> State<P> {
     /// Returns the extents in a data file. This visits all logs, so the directory of the file is
     /// the better source if it is readable.
     pub fn extents_in(&self, file: u64) -> Vec<(LogId, Extent)> {
-        let all = self.logs.iter().flat_map(|log| log.extents().map(|found| (log.row.log, found)));
-        all.filter(|(_, extent)| extent.file == file).collect()
+        self.extents_where(|extent| extent.file == file)
     }
 
     /// Returns the ids of the data files with live extents.

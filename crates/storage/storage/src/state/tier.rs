@@ -26,13 +26,14 @@ impl<P: Location> State<P> {
             return;
         }
 
-        let mut evicted = Extent { file: Extent::EVICTED, section: (0, 0), ..*extent };
+        let mut evicted = extent.evicted();
         let previous = self.logs.get(id).and_then(|log| log.index.extent_below(extent.base));
         self.remove_extent(id, extent);
 
         // Joining adjacent evicted extents keeps the index short.
         if let Some(previous) = previous
             && previous.is_evicted()
+            && !previous.awaits_refill()
             && previous.last + 1 == extent.base
             && previous.bytes.saturating_add(extent.bytes) <= JOINED_BYTES_MAX
         {
@@ -126,7 +127,7 @@ fn local_sizes(log_bytes: u64, extents: impl Iterator<Item = Extent>) -> StoredB
     let mut local = log_bytes;
     let mut saved = 0;
     for extent in extents {
-        if extent.is_evicted() {
+        if !extent.is_local() {
             local = local.saturating_sub(extent.bytes.into());
         } else {
             saved += u64::from(extent.bytes.saturating_sub(extent.compressed_bytes));

@@ -136,7 +136,7 @@ impl RunningPrimary {
         runtime.spawn(former_copy::remove_when_replicated(former_copy::path(config), node.clone()));
 
         let primary = Arc::new(Primary::new(local.clone(), network(config)?, budget));
-        runtime.spawn(maintain(node.clone(), primary.clone()));
+        runtime.spawn(retain_entries(node.clone()));
         let checker = primary.clone();
         let other_site = config.cluster.other_site.clone();
         runtime.block_on(checker.stop_if_replaced(&other_site));
@@ -172,13 +172,11 @@ impl RunningPrimary {
     }
 }
 
-/// Makes every replica keep its entries until the standby has reported its position, and releases
-/// abandoned snapshots.
-async fn maintain(node: Node, primary: Arc<Primary>) {
+/// Makes every replica keep its entries until the standby has reported its position.
+async fn retain_entries(node: Node) {
     loop {
         let ids = node.data_replicas().into_iter().map(|(id, _)| id).chain([0]);
         ids.filter_map(|id| node.shard(id)).for_each(|shard| shard.retain_from(0));
-        primary.expire_snapshots().await;
         tokio::time::sleep(RETAIN_INTERVAL).await;
     }
 }

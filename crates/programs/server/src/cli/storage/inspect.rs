@@ -10,6 +10,7 @@ use storage_journal::inspect::{DataDir, DataFileSummary, Inventory, LogSummary};
 
 use super::{
     CommandError, FormatArgs, OutputFormat, corruptions_json, owner_text, owners, put_owner, time,
+    write_missing,
 };
 use crate::cli::print_error;
 
@@ -80,6 +81,7 @@ fn as_json(inventory: &Inventory, owners: &BTreeMap<LogId, LogOwner>) -> Value {
         "state_tables": tables.collect::<Vec<_>>(),
         "data_files": data_files.collect::<Vec<_>>(),
         "logs": inventory.logs.iter().map(|log| log_json(log, owners)).collect::<Vec<_>>(),
+        "missing_bytes": inventory.missing_bytes,
         "tables": rows,
         "leftovers": inventory.leftovers,
         "corruptions": corruptions_json(&inventory.corruptions),
@@ -118,6 +120,7 @@ fn as_text(
     owners: &BTreeMap<LogId, LogOwner>,
     out: &mut impl Write,
 ) -> Result<(), CommandError> {
+    write_missing(inventory.missing_bytes, out)?;
     writeln!(
         out,
         "segments: durable up to group {}, last group {}",

@@ -2,15 +2,16 @@
 //! other command that writes.
 
 use std::io::Write;
+use std::path::Path;
 use std::sync::Arc;
 
 use broker::{CATALOG_TABLE, LogOwner, log_owners};
 use serde_json::json;
 use storage::Engine;
-use storage_journal::inspect::DataDir;
+use storage_journal::inspect::{DataDir, InspectError};
 use storage_journal::vfs::RealFs;
 
-use super::{CommandError, FormatArgs, OutputFormat, put_owner};
+use super::{CommandError, DetachArgs, FormatArgs, OutputFormat, put_owner};
 use crate::cli::init::become_owner;
 use crate::cli::{ConfigArgs, one_line};
 use config::ProtocolSection;
@@ -79,7 +80,7 @@ fn damage_json(damage: &storage::Damage, owner: Option<&LogOwner>) -> serde_json
 
 /// Removes the configured data directory from its cluster. Returns `true`.
 pub(super) fn detach(
-    config: ConfigArgs,
+    DetachArgs { config, accept_missing_records }: DetachArgs,
     sections: &[ProtocolSection],
     out: &mut impl Write,
 ) -> Result<bool, CommandError> {
@@ -95,6 +96,18 @@ pub(super) fn detach(
     // Check the path first, because opening it for writing would create it.
     RealFs::read_only(path).map_err(|error| failed(one_line(error)))?;
 
+    // Check all replicas before the first is detached, so that the node can still return to its
+    // cluster after a refusal.
+    let incomplete = incomplete_replicas(&loaded.config).map_err(failed)?;
+    if !incomplete.is_empty() && !accept_missing_records {
+        return Err(failed(format!(
+            "it had not caught up with its cluster: {}; use the replica of another node, for which \
+             `robust-server storage inspect` reports nothing missing, or pass \
+             --accept-missing-records to lose those records that are not in the object tier",
+            incomplete.join(", ")
+        )));
+    }
+
     let files = RealFs::open(path).map_err(|error| failed(one_line(error)))?;
     let options = journal_options(&loaded.config.storage).map_err(failed)?;
     storage_journal::detach(Arc::new(files), options).map_err(|error| failed(error.to_string()))?;
@@ -103,6 +116,9 @@ pub(super) fn detach(
         writeln!(out, "{name}: {line}")?;
     }
 
+    for replica in incomplete {
+        writeln!(out, "{name}: {replica}; `robust-ctl cluster status` will name the lost ones")?;
+    }
     writeln!(
         out,
         "{name}: belongs to no cluster; found one with [cluster] in the configuration and \
@@ -111,13 +127,55 @@ pub(super) fn detach(
     Ok(true)
 }
 
+/// Describes each replica in the data directory that lacks records.
+fn incomplete_replicas(config: &config::Config) -> Result<Vec<String>, String> {
+    let Some(meta) = open_for_inspection(&config.data_dir)? else { return Ok(Vec::new()) };
+    let mut incomplete = Vec::new();
+    let mut check = |shard: u16, data_dir: &DataDir| -> Result<(), String> {
+        let bytes = match data_dir.contents() {
+            Ok(contents) => contents.missing_bytes(),
+            // The detachment loads the same files, and fails with the remedy.
+            Err(InspectError::Corrupt(_)) => 0,
+            Err(error) => return Err(format!("shard {shard}: {error}")),
+        };
+        if bytes > 0 {
+            incomplete.push(format!("shard {shard} lacks {bytes} bytes of records"));
+        }
+        Ok(())
+    };
+
+    check(0, &meta)?;
+    #[cfg(feature = "standard")]
+    {
+        let directories = node::registry::shard_directories::ShardDirectories::new(config);
+        // The listing completes interrupted deletions, so it needs the lock that `meta` holds.
+        for shard in directories.list().map_err(one_line)? {
+            let opened = open_for_inspection(&directories.path(shard));
+            if let Some(data_dir) = opened.map_err(|error| format!("shard {shard}: {error}"))? {
+                check(shard, &data_dir)?;
+            }
+        }
+    }
+    Ok(incomplete)
+}
+
+/// Opens and locks a directory. Returns `None` if it has no data.
+fn open_for_inspection(path: &Path) -> Result<Option<DataDir>, String> {
+    let files = RealFs::read_only(path).map_err(one_line)?;
+    match DataDir::open(Arc::new(files)) {
+        Ok(data_dir) => Ok(Some(data_dir)),
+        Err(InspectError::NotADataDir) => Ok(None),
+        Err(error) => Err(one_line(error)),
+    }
+}
+
 /// Detaches the replicas of the data shards, and reconciles them with each other and with shard 0,
 /// which is already detached. Returns the lines of the report.
 #[cfg(feature = "standard")]
 fn detach_data_shards(config: &config::Config) -> Result<Vec<String>, String> {
     use broker_api::ShardId;
 
-    let detach_and_open = |path: &std::path::Path| -> Result<Arc<dyn Engine>, String> {
+    let detach_and_open = |path: &Path| -> Result<Arc<dyn Engine>, String> {
         let files = Arc::new(RealFs::open(path).map_err(one_line)?);
         let options = || journal_options(&config.storage);
         storage_journal::detach(files.clone(), options()?).map_err(|error| error.to_string())?;

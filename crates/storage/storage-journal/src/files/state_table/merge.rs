@@ -46,6 +46,17 @@ pub fn merged<T: Borrow<Table>>(newest_first: &[T], tombstones: Tombstones) -> M
     Merged { sources: sources.collect(), tombstones, state: State::Fresh }
 }
 
+/// Like [`merged`], from the first key at or after `from`.
+pub(crate) fn merged_from<'a, T: Borrow<Table>>(
+    newest_first: &'a [T],
+    tombstones: Tombstones,
+    from: &[u8],
+) -> Result<Merged<'a>, ReadError> {
+    let source = |table: &'a T| Ok(Source { entries: table.borrow().range(from)?, head: None });
+    let sources = newest_first.iter().map(source).collect::<Result<_, _>>()?;
+    Ok(Merged { sources, tombstones, state: State::Fresh })
+}
+
 /// An iterator over the newest entry for each key, in key order. It ends after the first error.
 #[derive(Debug)]
 pub struct Merged<'a> {

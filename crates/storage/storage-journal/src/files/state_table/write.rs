@@ -6,6 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::files::FileId;
+use crate::files::memory_file::MemoryFile;
+use crate::files::state_table::Table;
 use crate::files::state_table::layout::{
     BLOCK_BYTES, BLOCK_HEADER_BYTES, BlockRef, ENTRY_HEADER_BYTES, Footer, KEY_BYTES_MAX,
     VALUE_BYTES_MAX, block_crc, fence, header, name,
@@ -63,7 +65,20 @@ pub(super) fn write_results<K: AsRef<[u8]>>(
     written
 }
 
-struct Writer {
+/// Like [`write()`], but keeps the table in memory.
+pub(crate) fn in_memory<K: AsRef<[u8]>>(
+    entries: impl Iterator<Item = (K, Option<Bytes>)>,
+) -> io::Result<Table> {
+    // No file has this id, because the boot counter starts at 1.
+    let id = FileId(0);
+    let file = Arc::<MemoryFile>::default();
+    Writer::new(file.clone(), id)?.take_all(entries.map(Ok))?;
+    Ok(Table::load(file, id)?)
+}
+
+/// A state table that is being written. After an error, the caller must remove its file.
+#[derive(Debug)]
+pub(crate) struct Writer {
     file: Arc<dyn VfsFile>,
     id: FileId,
     seed: u32,
@@ -83,6 +98,10 @@ struct Writer {
 }
 
 impl Writer {
+    pub(crate) fn create(vfs: &dyn Vfs, id: FileId) -> io::Result<Self> {
+        Self::new(vfs.create(&name(id))?, id)
+    }
+
     fn new(file: Arc<dyn VfsFile>, id: FileId) -> io::Result<Self> {
         let (header, seed) = header(id);
         let mut writer = Self {
@@ -116,7 +135,7 @@ impl Writer {
 
     /// Adds an entry, whose key must be greater than the previous one. A `value` of `None` is a
     /// tombstone, which marks the key as deleted.
-    fn push(&mut self, key: &[u8], value: Option<&Bytes>) -> io::Result<()> {
+    pub(crate) fn push(&mut self, key: &[u8], value: Option<&Bytes>) -> io::Result<()> {
         let ascends = self.entries == 0 || self.last_key.as_slice() < key;
         let value_length = value.map_or(0, Bytes::len);
         if !ascends || key.len() > KEY_BYTES_MAX || value_length > VALUE_BYTES_MAX {
@@ -178,7 +197,8 @@ impl Writer {
         Ok(())
     }
 
-    fn finish(mut self) -> io::Result<TableStats> {
+    /// Writes the index, and syncs the file.
+    pub(crate) fn finish(mut self) -> io::Result<TableStats> {
         if self.block_entries > 0 {
             self.close_block(&[])?;
         }

@@ -11,7 +11,7 @@ use crate::format::batch::BatchHeader;
 use crate::log_part::{CopiedBatch, EvictedRecords, LogPart};
 use crate::state::mutation::{BatchMeta, Mutation, Payload};
 use crate::state::offset_set::OffsetSet;
-use crate::state::{Extent, LOG_TABLES, Location};
+use crate::state::{LOG_TABLES, Location};
 
 const MALFORMED: SubmitError = SubmitError::Bound("the part of a log is malformed");
 
@@ -113,7 +113,7 @@ impl<P: Location> Planner<'_, P> {
 
         let mut remaining = evicted.subjects.into_iter().peekable();
         for extent in evicted.extents {
-            let extent = Extent { file: Extent::EVICTED, section: (0, 0), ..extent };
+            let extent = extent.evicted();
             let ending_here =
                 std::iter::from_fn(|| remaining.next_if(|(_, last)| *last <= extent.last));
             let subjects = ending_here.map(|(subject, last)| (subject, vec![last])).collect();

@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--tight] [--break-rule 1|3|4|6|relay|clock]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--tight|--transfers] [--break-rule 1|3|4|6|relay|clock]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
@@ -20,7 +20,8 @@ const USAGE: &str =
   --services    run mailboxes and edge sync
   --slow        keep the disks or the links slow, on all nodes and then on a leader
   --handovers   inject no faults, and check that planned handovers disconnect nobody
-  --tight       limit one machine so much that its replicas need not catch up
+  --tight       give one machine a very small disk or very slow links
+  --transfers   remove a leader for good while a replica catches up
   --break-rule  plant a fault, which the checks should detect";
 
 #[derive(Default)]
@@ -32,6 +33,7 @@ enum Scenario {
     SlowNodes,
     Handovers,
     Tight,
+    Transfers,
 }
 
 #[derive(Default)]
@@ -55,6 +57,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
             "--slow" => options.scenario = Scenario::SlowNodes,
             "--handovers" => options.scenario = Scenario::Handovers,
             "--tight" => options.scenario = Scenario::Tight,
+            "--transfers" => options.scenario = Scenario::Transfers,
             "--replay" => options.replays = true,
             "--break-rule" => {
                 options.planted = Some(match arguments.next()?.as_str() {
@@ -87,6 +90,7 @@ fn simulate(options: &Options) -> io::Result<usize> {
             Scenario::SlowNodes => simulation::run_slow_nodes(seed),
             Scenario::Handovers => simulation::run_handovers(seed),
             Scenario::Tight => simulation::run_tight(seed),
+            Scenario::Transfers => simulation::run_transfers(seed),
             Scenario::Protocols => simulation::run(seed, options.planted),
         };
         let report = run();
