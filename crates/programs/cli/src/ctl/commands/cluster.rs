@@ -40,6 +40,13 @@ const LOAD: &[Column] = &[
     count("load.delivered_per_second"),
 ];
 
+const CATCHING_UP: &[Column] = &[
+    text("node").titled("catching_up"),
+    text("shard"),
+    bytes("remaining_bytes").titled("remaining"),
+    span("remaining_ms").titled("time_left"),
+];
+
 const WARNINGS: &[Column] = &[text("node"), text("warning")];
 
 const SHARDS: &[Column] = &[
@@ -259,22 +266,32 @@ fn check_available(cx: &CommandContext) -> CliResult {
     Err(error)
 }
 
-/// Prints the cluster, followed by the tables of its nodes, their load, the data shards and warnings.
+/// Prints the cluster, followed by the tables of its nodes, their load, the data shards, the
+/// replicas that are catching up, and warnings.
 fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
     let mut cluster = cx.api.get(status)?;
     if !cx.printer.is_table() {
         return cx.printer.one(&cluster);
     }
+    let catching_up = cluster["catching_up"].as_array().cloned().unwrap_or_default();
     if let Some(Value::Array(shards)) = cluster.get_mut("shards") {
-        shards.iter_mut().for_each(summarize_shard);
+        shards.iter_mut().for_each(|shard| summarize_shard(shard, &catching_up));
     }
 
     let nodes = cluster["nodes"].as_array().cloned().unwrap_or_default();
     if let Some(fields) = cluster.as_object_mut() {
-        fields.insert("node_warnings".to_owned(), nodes.iter().flat_map(warnings_of).collect());
+        let waits = catching_up.iter().filter_map(waiting_warning);
+        let warnings = waits.chain(nodes.iter().flat_map(warnings_of));
+        fields.insert("node_warnings".to_owned(), warnings.collect());
         fields.insert("load".to_owned(), nodes.into());
     }
-    let lists = [("nodes", NODES), ("load", LOAD), ("shards", SHARDS), ("node_warnings", WARNINGS)];
+    let lists = [
+        ("nodes", NODES),
+        ("load", LOAD),
+        ("shards", SHARDS),
+        ("catching_up", CATCHING_UP),
+        ("node_warnings", WARNINGS),
+    ];
     cx.print_with_lists(cluster, &lists)
 }
 
@@ -289,18 +306,33 @@ fn warnings_of(node: &Value) -> Vec<Value> {
     rows
 }
 
-/// Adds the fields that the table of shards shows.
-fn summarize_shard(shard: &mut Value) {
+/// Returns the row of the table of warnings for a replica whose shard waits for its records.
+fn waiting_warning(catch_up: &Value) -> Option<Value> {
+    let warning = format!(
+        "shard {} has a quorum, and continues by itself when this node has caught up",
+        catch_up["shard"]
+    );
+    (catch_up["blocks_shard"] == true)
+        .then(|| json!({ "node": catch_up["node"], "warning": warning }))
+}
+
+/// Adds the fields that the table of shards shows. `catching_up` covers all shards.
+fn summarize_shard(shard: &mut Value, catching_up: &[Value]) {
+    let own: Vec<_> = catching_up.iter().filter(|it| it["shard"] == shard["id"]).collect();
     let replicas = shard["replicas"].as_array().cloned().unwrap_or_default();
     let faulty_replica = replicas.iter().find(|replica| replica["fault"].is_string());
     let state = if shard["active"] != true {
         "forming".to_owned()
+    } else if shard["leader"].is_null() && own.iter().any(|it| it["blocks_shard"] == true) {
+        "waiting for records".to_owned()
     } else if shard["leader"].is_null() {
         "no leader".to_owned()
     } else if let Some(replica) = faulty_replica {
         format!("fault on {}", replica["node"].as_str().unwrap_or_default())
     } else if shard["removing"] == true {
         "removing".to_owned()
+    } else if !own.is_empty() {
+        "catching up".to_owned()
     } else if shard["moving"] == true {
         "moving".to_owned()
     } else if replicas.len() == 1 {
