@@ -46,3 +46,15 @@ test("each node shows its load, and whether it can be stopped", async ({ page })
   const cells = row(page, "first").last().getByRole("cell");
   await expect(cells).toHaveText(["first", "0, 2", "140%", "3 MiB", "5 GiB", "12", "34", "56"]);
 });
+
+test("a replica that is catching up shows the remaining bytes and time", async ({ page }) => {
+  const catching_up = [
+    { shard: 1, node: "second", remaining_bytes: 5 * 2 ** 30, remaining_ms: 120_000, blocks_shard: true },
+  ];
+  const json = { enabled: true, state: "no_home_leader", node: "first", nodes: [], shards: [], catching_up };
+  await page.route("**/api/v1/cluster", (route) => route.fulfill({ json }));
+  await page.goto("/cluster");
+
+  await expect(page.getByText("A shard has a quorum")).toBeVisible();
+  await expect(row(page, "second").getByRole("cell")).toHaveText(["second", "1", "5 GiB", /^2 min/]);
+});

@@ -87,6 +87,13 @@ const shardColumns: Column<Schema<"ClusterShard">>[] = [
   countColumn(text.appended, (shard) => shard.appended_records),
 ];
 
+const catchUpColumns: Column<Schema<"ClusterCatchUp">>[] = [
+  { header: text.node, cell: ({ node }) => node },
+  { header: text.shard, cell: ({ shard }) => shard },
+  sizeColumn(text.remaining, ({ remaining_bytes }) => remaining_bytes),
+  { header: text.timeLeft, cell: ({ remaining_ms }) => format.duration(remaining_ms), layout: "number" },
+];
+
 function NodeTables({ nodes }: { nodes: Schema<"ClusterNode">[] }) {
   const rows = nodes.map((node) => ({ ...node, state: stateOf(node), error: node.fault ?? node.slowness }));
   return (
@@ -119,6 +126,9 @@ function Nodes({ cluster }: { cluster: Schema<"Cluster"> }) {
       {cluster.state !== "available" && (
         <Notice tone="bad">{cluster.state === "no_home_leader" ? text.noHomeLeader : text.unavailable}</Notice>
       )}
+      {cluster.catching_up?.some(({ blocks_shard }) => blocks_shard) && (
+        <Notice tone="warning">{text.waitsForRecords}</Notice>
+      )}
       <Facts
         variant="tiles"
         facts={[
@@ -132,6 +142,11 @@ function Nodes({ cluster }: { cluster: Schema<"Cluster"> }) {
       {!!cluster.shards?.length && (
         <Card title={text.shards}>
           <Table columns={shardColumns} rows={cluster.shards} rowKey={({ id }) => String(id)} />
+        </Card>
+      )}
+      {!!cluster.catching_up?.length && (
+        <Card title={text.catchingUp}>
+          <Table columns={catchUpColumns} rows={cluster.catching_up} rowKey={({ shard, node }) => `${shard}/${node}`} />
         </Card>
       )}
     </>
