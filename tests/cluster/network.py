@@ -20,6 +20,7 @@ IFF_NO_PI = 0x1000
 LIBC = ctypes.CDLL(None, use_errno=True)
 # Frames for this address reach no interface, so they are lost without an error.
 UNUSED_MAC = "02:00:00:00:00:00"
+BRIDGE_HOST = "10.0.0.254"
 REMOTE_CLIENTS = "[security]\nallow_remote_without_authentication = true\n"
 
 
@@ -40,6 +41,10 @@ def run(command, namespace=None, check=True):
     return done.returncode == 0
 
 
+def bridge_port(node):
+    return f"port{node.host.rsplit('.', 1)[1]}"
+
+
 class Network:
     """The bridge has the address 10.0.0.254, and node N has 10.0.0.N."""
 
@@ -54,7 +59,7 @@ class Network:
             self.own = self.open_current()
             run("ip link set lo up")
             run("ip link add name bridge0 type bridge")
-            run("ip address add 10.0.0.254/24 dev bridge0")
+            run(f"ip address add {BRIDGE_HOST}/24 dev bridge0")
             run("ip link set bridge0 address 02:00:00:00:00:fe up")
         except OSError as error:
             self.__exit__()
@@ -106,10 +111,15 @@ class Network:
             run(f"tc qdisc add dev eth0 root tbf rate 2mbit burst 4k latency {milliseconds}ms", node.namespace)
         self.repairs.append(("tc qdisc delete dev eth0 root", node.namespace))
 
+    def limit(self, node, bytes_per_second):
+        """Limits the rate at which the bridge sends to a node."""
+        run(f"tc qdisc add dev {bridge_port(node)} root tbf rate {8 * bytes_per_second}bit burst 128k latency 20ms")
+        self.repairs.append((f"tc qdisc delete dev {bridge_port(node)} root", None))
+
     @staticmethod
     def received_bytes(node):
         """Returns the bytes that the bridge has sent to a node."""
-        port = f"port{node.host.rsplit('.', 1)[1]}:"
+        port = f"{bridge_port(node)}:"
         with open("/proc/thread-self/net/dev") as table:
             return next(int(line.split(":")[1].split()[8]) for line in table if line.strip().startswith(port))
 

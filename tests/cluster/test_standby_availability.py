@@ -20,12 +20,41 @@ from test_standby_changes import administer, restart
 
 pytestmark = pytest.mark.slow
 start = test_standby.start
+SMALL_SEGMENTS = to_toml({"storage.segment_bytes": "1MiB", "storage.flush_threshold_segments": 2})
 
 
 def start_empty(node):
     node.kill()
     assert standby_command(node, "init").returncode == 0
     node.start()
+
+
+def staged_files(node):
+    """Returns the markers of the files that a node has fetched for a snapshot of shard 1."""
+    return {path.name for path in node.data.glob("shards/1/*.fetched")}
+
+
+def remaining_bytes(sites):
+    return sum(node["remaining_bytes"] or 0 for node in sites.status().get("nodes", []))
+
+
+def start_slow_copy(sites, **counts):
+    """Writes records to some streams, and returns when an empty standby node has stored the first of them."""
+    old, new = sites.nodes[0], sites.nodes[-1]
+    new.kill()
+    for stream, count in counts.items():
+        tier.create_stream(old, stream)
+        tier.Writer(old, stream).write(count)
+    for proxy in sites.proxies:
+        proxy.rate = 1 << 20
+    start_empty(new)
+    wait_until(lambda: staged_files(new), "a file has arrived", 60)
+
+
+def finish_copy(sites):
+    for proxy in sites.proxies:
+        proxy.rate = None
+    sites.await_copy()
 
 
 @pytest.mark.parametrize(("number", "arguments"), [(0, ["--force"]), (1, []), (2, ["--force"])])
@@ -111,13 +140,12 @@ def test_first_copy_outlasts_the_retained_log_and_its_connections(start):
     def write_and_check():
         writer.write(12)
         # On a busy machine, the copy could end before the first regular interruption.
-        is_uninterrupted = any(new.data.glob("shards/1/*.import")) and "resuming the copy" not in new.log()
-        if is_uninterrupted or writer.sent % 120 == 0:
+        if (staged_files(new) and not cuts) or writer.sent % 120 == 0:
+            cuts.append(remaining_bytes(sites))
             sites.connect(True)
         return sites.status().get("state") == "following"
 
-    more = to_toml({"storage.segment_bytes": "1MiB", "storage.flush_threshold_segments": 2})
-    sites = start(1, 1, more=more, settings={"retained_log_bytes": "4MiB"})
+    sites = start(1, 1, more=SMALL_SEGMENTS, settings={"retained_log_bytes": "4MiB"})
     old, new = sites.nodes
     new.kill()
     tier.create_stream(old, "events")
@@ -125,44 +153,49 @@ def test_first_copy_outlasts_the_retained_log_and_its_connections(start):
     writer.write(1200)
     for proxy in sites.proxies:
         proxy.rate = 2 << 20
-    known = len(new.log())
+    known, cuts = len(new.log()), []
     start_empty(new)
 
     wait_until(write_and_check, "the first copy ends", 120, interval=0.5)
-    log = new.log()[known:]
-    assert log.count("copying a whole shard") == 2 and "resuming the copy" in log
+    assert any(cuts), "no connection was lost during the transfer"
+    assert new.log()[known:].count("fetching the records") == 2
     sites.promote()
     tier.check_kafka(new, "events", writer.sent)
 
 
 def test_first_copy_keeps_its_files_when_either_node_is_killed(start):
-    def kept():
-        return {(path.name, path.stat().st_mtime_ns) for path in new.data.glob("shards/1/*.kept")}
+    def listed_bytes():
+        return [int(size) for size in re.findall(r"fetching the records.* shard=1 bytes=(\d+)", new.log())]
 
-    sites = start(1, 1, more=to_toml({"storage.segment_bytes": "1MiB", "storage.flush_threshold_segments": 2}))
+    sites = start(1, 1, more=SMALL_SEGMENTS)
     old, new = sites.nodes
-    new.kill()
-    tier.create_stream(old, "events")
-    tier.Writer(old, "events").write(1000)
-    for proxy in sites.proxies:
-        proxy.rate = 1 << 20
-    start_empty(new)
-    wait_until(kept, "a file has arrived", 60)
+    start_slow_copy(sites, events=1000)
 
     for node in (new, old):
         node.kill()
-        before, known = kept(), len(new.log())
+        before = staged_files(new)
         node.start()
-        wait_until(lambda known=known: re.search("kept_files=[1-9]", new.log()[known:]), "the copy resumes", 60)
-        resumed = kept()
-        wait_until(lambda resumed=resumed: kept() - resumed, "another file has arrived", 60)
-        assert before & kept()
-    for proxy in sites.proxies:
-        proxy.rate = None
-    sites.await_copy()
+        wait_until(lambda before=before: staged_files(new) - before, "another file has arrived", 60)
+        assert before & staged_files(new)
+    finish_copy(sites)
+    assert listed_bytes()[-1] < max(listed_bytes())
     sites.promote()
     tier.check_kafka(new, "events", 1000)
-    assert not kept()
+    assert not staged_files(new)
+
+
+def test_first_copy_needs_no_second_snapshot_for_a_stream_that_is_deleted_meanwhile(start):
+    sites = start(1, 1, more=SMALL_SEGMENTS)
+    old, new = sites.nodes
+    # The newest records are fetched first.
+    start_slow_copy(sites, deleted=100, events=1000)
+    snapshots = new.log().count("receiving a snapshot")
+    assert Api(old).request("DELETE", "streams/deleted")[0] == 204
+
+    finish_copy(sites)
+    assert new.log().count("receiving a snapshot") == snapshots
+    sites.promote()
+    tier.check_kafka(new, "events", 1000)
 
 
 def test_wrong_tier_url_shows_before_the_first_copy_and_prevents_the_promotion(start, tmp_path):

@@ -32,8 +32,8 @@ class S3:
     A signed request needs the right key. The tests themselves send anonymous requests, which are allowed too.
     """
 
-    def __init__(self, directory, volume_mib=64):
-        self.directory = Path(directory)
+    def __init__(self, directory, volume_mib=64, host=HOST):
+        self.directory, self.host = Path(directory), host
         actions = ["Admin", "Read", "Write", "List"]
         credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
         identities = [
@@ -46,8 +46,8 @@ class S3:
         self.port, self.ports = ports["s3.port"], list(ports.values())
         options = ports | {
             "dir": self.directory,
-            "ip": HOST,
-            "ip.bind": HOST,
+            "ip": host,
+            "ip.bind": host,
             "master.volumeSizeLimitMB": volume_mib,
             "master.electionTimeout": "1s",
             "volume.max": 1000,
@@ -76,7 +76,7 @@ class S3:
             return False
 
     def request(self, method, key, body=None):
-        connection = http.client.HTTPConnection(HOST, self.port, timeout=30)
+        connection = http.client.HTTPConnection(self.host, self.port, timeout=30)
         try:
             connection.request(method, f"/{BUCKET}/{key}", body)
             response = connection.getresponse()
@@ -125,7 +125,7 @@ class S3:
         return prefix, {
             "tier.url": f"s3://{BUCKET}/{prefix}/tier",
             "backup.url": f"s3://{BUCKET}/{prefix}/safe",
-            "object_store.endpoint": f"http://{HOST}:{self.port}",
+            "object_store.endpoint": f"http://{self.host}:{self.port}",
             "object_store.access_key_id": ACCESS_KEY,
             "object_store.secret_access_key": SECRET_KEY,
         }
