@@ -270,6 +270,7 @@ simulate: toolchain ## resilience: simulate a cluster under faults for each of t
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --handovers
 	cargo run -q --profile simulation --locked -p simulation -- 0..30 --slow
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --tight
+	cargo run -q --profile simulation --locked -p simulation -- 0..120 --transfers
 
 embeddings: toolchain console clients ## checks: semantic discovery with the real model (downloads 90 MB)
 	cargo build -q --locked -p server --features local-embeddings
@@ -327,6 +328,9 @@ bench-workers: build clients ## benchmarks: compare the CPU time per message wit
 
 bench-serial: build python-clients ## benchmarks: measure the work per message that only one thread can do (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/resources/serial.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
+
+bench-catch-up: build python-clients ## benchmarks: measure the bytes and the time that a replica needs to catch up (needs root; BENCH_ARGS=--help)
+	unshare --mount $(CACHE)/venv/bin/python bench/cluster/catch_up.py --server $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
 
 toolchain:
 	@scripts/install-toolchain.sh

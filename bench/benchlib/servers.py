@@ -34,10 +34,10 @@ def free_ports(count):
     return ports
 
 
-def is_open(port):
+def is_open(port, host="127.0.0.1"):
     with socket.socket() as probe:
         probe.settimeout(1)
-        return probe.connect_ex(("127.0.0.1", port)) == 0
+        return probe.connect_ex((host, port)) == 0
 
 
 def listener_pid(port):
@@ -192,6 +192,13 @@ def start_nats_for_mqtt(scratch, syncs):
     return Server("nats-server", [NATS_SERVER, "--config", config], port, scratch)
 
 
+def format_kafka(config):
+    """Formats the data directory of a Kafka broker, and returns the command that runs the broker."""
+    storage_tool = ["java", "-XX:TieredStopAtLevel=1", "-cp", KAFKA / "*", "kafka.tools.StorageTool"]
+    run(*storage_tool, "format", "-t", "MkU3OEVBNTcwNTJENDM2Qg", "-c", config, capture_output=True, timeout=120)
+    return ["java", *KAFKA_JVM, "-cp", KAFKA / "*", "kafka.Kafka", config]
+
+
 def start_kafka(scratch):
     port, controller = free_ports(2)
     config = scratch / "kafka.properties"
@@ -206,10 +213,7 @@ def start_kafka(scratch):
         "share.coordinator.state.topic.replication.factor=1\nshare.coordinator.state.topic.min.isr=1\n"
         "group.initial.rebalance.delay.ms=0\n"
     )
-    storage_tool = ["java", "-XX:TieredStopAtLevel=1", "-cp", KAFKA / "*", "kafka.tools.StorageTool"]
-    run(*storage_tool, "format", "-t", "MkU3OEVBNTcwNTJENDM2Qg", "-c", config, capture_output=True, timeout=120)
-    command = ["java", *KAFKA_JVM, "-cp", KAFKA / "*", "kafka.Kafka", config]
-    return Server("kafka", command, port, scratch, start_timeout=120)
+    return Server("kafka", format_kafka(config), port, scratch, start_timeout=120)
 
 
 def start_rabbitmq(scratch, name="bench", epmd=None, seed=None, plugins="", settings=()):

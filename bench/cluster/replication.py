@@ -33,7 +33,6 @@ class Kafka(Group):
     def start(self, *_):
         ports = servers.free_ports(6)
         voters = ",".join(f"{number}@127.0.0.1:{ports[2 + number]}" for number in (1, 2, 3))
-        classes = ["-cp", servers.KAFKA / "*"]
         for number in (1, 2, 3):
             listener, config = f"PLAINTEXT://127.0.0.1:{ports[number - 1]}", self.scratch / f"{number}.properties"
             config.write_text(
@@ -42,9 +41,7 @@ class Kafka(Group):
                 f"controller.listener.names=CONTROLLER\nlog.dirs={self.scratch}/kafka{number}\n"
                 "default.replication.factor=3\nmin.insync.replicas=2\n"
             )
-            tool = ["java", "-XX:TieredStopAtLevel=1", *classes, "kafka.tools.StorageTool"]
-            run(*tool, "format", "-t", "MkU3OEVBNTcwNTJENDM2Qg", "-c", config, capture_output=True, timeout=120)
-            command = ["java", *servers.KAFKA_JVM, *classes, "kafka.Kafka", config]
+            command = servers.format_kafka(config)
             self.nodes[number] = Launched(f"kafka{number}", command, ports[number - 1], self.scratch)
         retry(lambda: all(servers.is_open(node.port) for node in self.nodes.values()), "the brokers listen", 180)
 
