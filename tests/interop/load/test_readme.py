@@ -30,7 +30,6 @@ STATEMENTS = {
         "a message broker for {protocols}.",
         "| Stable | A single node with {stable_protocols},",
         "| Stable | [AMQP 1.0 and JMS](docs/guides/clients/amqp10.md)",
-        "**Keep their disks below {disk_percent} %**",
         "| Missing | STOMP, MQTT-SN, CoAP, Kerberos,",
         "The first build takes about {build_minutes[0]} minutes on two fast cores, and {build_minutes[1]} ",
         "`make test` then takes about {test_minutes} minutes on the fast ones.",
@@ -50,7 +49,6 @@ STATEMENTS = {
         "同时支持 {protocols} 的消息中间件",
         "| 稳定 | 单节点上的 {stable_protocols}，",
         "| 稳定 | [AMQP 1.0 和 JMS](docs/guides/clients/amqp10.md)",
-        "**磁盘使用率须低于 {disk_percent} %**",
         "| 不支持 | STOMP、MQTT-SN、CoAP、Kerberos、",
         "约需 {build_minutes[0]} 分钟，在较慢的双核机器上约需 {build_minutes[1]} 分钟。",
         "`make test` 在较快的机器上约需 {test_minutes} 分钟。",
@@ -141,7 +139,6 @@ def readme(request, robustmq, monkeypatch):
         "stable_protocols": listed(name.replace("AMQP", "AMQP 0-9-1") for name in ports),
         "ports": comma.join(f"{name} {listed(numbers)}" for name, numbers in ports.items()),
         "http_port": http_port,
-        "disk_percent": re.search(r"below (\d+) %", (ROOT / "docs/reference/cluster.md").read_text())[1],
         "build_minutes": build_minutes(),
         "test_minutes": measured_minutes("make test"),
     }
