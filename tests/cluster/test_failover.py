@@ -485,6 +485,20 @@ def test_will_is_published_only_if_its_client_is_lost(cluster, broker):
 
 
 @pytest.mark.slow
+def test_device_that_a_failover_disconnects_cancels_its_will_by_returning(cluster):
+    node = cluster.others(cluster.settle())[0]
+    with watching_wills(node) as wills:
+        devices = [with_will(node, name).connect() for name in ("returning", "absent")]
+        for device in devices:
+            device.subscribe("commands", 1)
+        cluster.fail_over()
+        assert [device.ended.get(timeout=SETTLE_TIMEOUT).value for device in devices] == [SERVER_SHUTTING_DOWN] * 2
+        with with_will(node, "returning"):
+            assert wills() == []
+            assert wait_until(wills, "a will is published", 2 * WAIT_FOR_CLIENT, interval=1) == ["absent"]
+
+
+@pytest.mark.slow
 def test_waiting_pull_is_ended_and_mailbox_subscription_continues(cluster, broker):
     nats_request(broker, "$JS.API.STREAM.CREATE.s", json.dumps({"name": "s", "subjects": ["s"]}))
     nats_request(broker, "$JS.API.CONSUMER.CREATE.s.c", json.dumps({"stream_name": "s", "config": {"name": "c"}}))

@@ -60,7 +60,8 @@ pub(crate) struct SessionWill {
     /// The id of the row, or `None` if the will is only in memory.
     pub(crate) row: Option<SessionId>,
     pub(crate) state: WillState,
-    /// Maintenance has ended the connection, so any attach before the timer cancels the will.
+    /// A planned stop or a change of the leader has ended the connection, so any attach before the
+    /// timer cancels the will.
     /// This DEVIATES from [MQTT-3.1.2-8] (ADR 118).
     pub(crate) awaits_return: bool,
 }

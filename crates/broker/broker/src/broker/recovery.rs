@@ -100,7 +100,7 @@ impl TenantState {
         let mut orphan_removals = Vec::new();
         shared.router.update(|router| {
             self.restore_routes(shared, router);
-            self.restore_sessions(cx, router, handover.is_some(), &mut orphan_removals)
+            self.restore_sessions(cx, router, &mut orphan_removals)
         })?;
         orphan_removals.extend(self.consumers.restore(cx, &mut self.timers, &self.catalog)?);
         orphan_removals.extend(bookmarks::remove_volatile(&**engine, &self.catalog));
@@ -481,14 +481,13 @@ impl TenantState {
         &mut self,
         cx: &RequestContext<'_>,
         router: &mut SubjectRouter,
-        is_handover: bool,
         orphans: &mut Vec<Op>,
     ) -> Result<(), OpenError> {
         let shared = cx.shared;
         let engine = &*shared.engine;
         let Self { sessions, queues, deadlines, scheduler, timers, exclusive, groups, .. } = self;
         sessions.restore_rows(engine, orphans)?;
-        sessions.restore_claims(cx, is_handover)?;
+        sessions.restore_claims(cx)?;
 
         let mut rows = Vec::new();
         sessions.restore_wills(cx, deadlines, &shared.authorizer, &mut rows)?;

@@ -49,8 +49,6 @@ pub(super) enum ClaimState {
 pub(super) struct RestoredClaims {
     by_name: BTreeMap<Box<[u8]>, u64>,
     expires_at: Option<Instant>,
-    /// That broker has ended with a planned handover.
-    pub(super) is_handover: bool,
     /// The end of the [`TAKEOVER_DELAY`].
     takeovers_from: Option<Instant>,
     /// The connections whose attaches wait for that time, by session and in the order of their arrival.
@@ -65,12 +63,7 @@ impl RestoredClaims {
 
 impl Sessions {
     /// Restores the claims. This must precede the wills and the expiries, which depend on them.
-    pub(crate) fn restore_claims(
-        &mut self,
-        cx: &impl Context,
-        is_handover: bool,
-    ) -> Result<(), OpenError> {
-        self.claims.is_handover = is_handover;
+    pub(crate) fn restore_claims(&mut self, cx: &impl Context) -> Result<(), OpenError> {
         self.claims.expires_at = Some(cx.now().instant + Duration::from_millis(CLAIM_GRACE_MS));
         each_row(cx.engine(), table::CLAIMS, |key, value| {
             // A row that is not a number matches no connection, and expires like the others.

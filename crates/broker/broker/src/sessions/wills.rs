@@ -42,7 +42,7 @@ impl Session {
         Some(due_will(*self.will.take()?, Some(client)))
     }
 
-    /// Returns the time until which the will waits for a client that maintenance has disconnected.
+    /// Returns the time until which the will waits for a client that the cluster has disconnected.
     pub(crate) fn return_deadline_ms(&self) -> Option<i64> {
         self.will.as_ref().filter(|will| will.awaits_return)?.timer_ms()
     }
@@ -222,8 +222,9 @@ impl Sessions {
         let delay_ms = session.cap_will_delay(requested_delay_ms);
         let timer_ms = delay_ms.max(grace_ms);
         will.schedule(engine.clock_ms(), cx.now().unix_ms, delay_ms, timer_ms);
-        // The client's node can have stopped before it has reached this leader.
-        will.awaits_return = is_claimed && self.claims.is_handover;
+        // The change of the leader has ended the connection if it does not continue, so its client
+        // is not at fault.
+        will.awaits_return = is_claimed;
 
         // Store a delay that exceeds the grace period, so that a further crash does not restart it.
         let must_store = delay_ms > grace_ms && !is_claimed;

@@ -257,7 +257,7 @@ impl SessionHandler<'_> {
         }
 
         let mut ops = Vec::new();
-        // A client that returns after maintenance gets no will, even if it starts a new session.
+        // A client that the cluster has disconnected gets no will, even if it starts a new session.
         if let Some(id) = existing
             && self.sessions.get(id).is_some_and(|session| session.return_deadline_ms().is_some())
         {
