@@ -31,19 +31,32 @@ def test_handover_keeps_the_credit_of_links_and_a_temporary_queue(cluster):
         assert [message.body for message in take(replies, 2)] == ["before", "after"]
 
 
-def test_unsettled_message_returns_after_a_failover(cluster):
+def test_failover_keeps_links_their_credit_and_their_unsettled_messages(cluster):
     address = cluster.others(cluster.settle())[0].address("amqp")
     with connect(address) as connection:
         publisher = sender(connection, "jobs")
-        assert [send(publisher, body) for body in "abc"] == ["accepted"] * 3
-        assert receiver(connection, "jobs").receive().body == "a"
+        consumer = receiver(connection, "jobs")
+        assert [send(publisher, body) for body in "ab"] == ["accepted"] * 2
+        consumer.link.flow(3)
+        connection.wait(lambda: consumer.fetcher.has_message == 2)
+
+        cluster.fail_over()
+
+        assert [send(publisher, body) for body in "cd"] == ["accepted"] * 2
+        connection.wait(lambda: consumer.fetcher.has_message == 3)
+        assert take(receiver(connection, "jobs"))[0].body == "d"
+        assert take(consumer)[0].body == "a"
+    with connect(address) as connection:
+        assert [message.body for message in take(receiver(connection, "jobs"), 2)] == ["b", "c"]
+
+
+@pytest.mark.slow
+def test_failover_closes_the_connection_of_a_temporary_queue(cluster):
+    with connect(cluster.others(cluster.settle())[0].address("amqp")) as connection:
+        receiver(connection, None, dynamic=True)
         cluster.fail_over()
         with pytest.raises(ConnectionException, match="amqp:connection:forced"):
             connection.wait(lambda: False)
-    with connect(address) as connection:
-        messages = take(receiver(connection, "jobs"), 3)
-    assert [message.body for message in messages] == list("abc")
-    assert not messages[0].first_acquirer
 
 
 @pytest.mark.slow

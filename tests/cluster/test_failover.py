@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import confluent_kafka
 import nats as nats_py
-import pika
 import pytest
 
 from devices import Devices
@@ -243,9 +242,9 @@ def test_clients_survive_a_killed_leader_and_a_transfer(any_cluster):
         transient.publish("live", "hello", 1)
         assert (transient.next().payload, core.message()[-1], wills()) == (b"hello", b"hello", [])
         assert acknowledging.ended.get_nowait().value == SERVER_SHUTTING_DOWN
-        with pytest.raises(pika.exceptions.AMQPConnectionError):
-            channel.queue_declare("closed")
-    assert all(failover_metric(node, "resumed") >= 12 and failover_metric(node, "closed") >= 1 for node in survivors)
+        channel.queue_declare("continues")
+    assert all(failover_metric(node, "resumed") >= 12 for node in survivors)
+    assert failover_metric(second, "closed") >= 1
 
 
 @pytest.mark.slow

@@ -25,7 +25,9 @@ pub(crate) mod write_scope;
 
 use std::sync::Arc;
 
-use broker_api::{AuditedChange, ConnId, LoggedClient, Message, Now, Reply, RequestError, ShardId};
+use broker_api::{
+    AuditedChange, ConnId, LoggedClient, Message, Notice, Now, Reply, RequestError, ShardId,
+};
 use model::budget::MemoryAccount;
 use security::TenantName;
 use storage::{Bounds, Committed, Engine, LogId, Op, SubmitError, WriteMode};
@@ -118,6 +120,9 @@ pub(crate) trait Context {
 
     /// Returns the fields of a message that selectors test.
     fn selector_fields(&self, message: &Message) -> selector::Fields;
+
+    /// Sends a notice that only a cluster needs, to prepare a client's node for a failover.
+    fn tell_node(&mut self, conn: ConnId, notice: Notice);
 
     /// Returns the message group of a message, if its publisher has named one.
     fn message_group<'m>(&self, message: &'m Message) -> Option<&'m [u8]>;

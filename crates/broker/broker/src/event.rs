@@ -3,7 +3,7 @@
 //! Each component defines its own enums and schedules only those. The enums here wrap them, and add
 //! the events of handlers.
 
-use broker_api::{AttachSession, ConnId, Reply, RequestError, RequestId};
+use broker_api::{AttachSession, ConnId, QueueRequest, Reply, RequestError, RequestId};
 use security::Identity;
 use storage::SubmitError;
 
@@ -167,6 +167,8 @@ pub(crate) enum EventKind {
     Shard(ShardEvent),
     /// The relays have brought the records that precede a request, so it can remove its bindings.
     Unbind(ReplyTo, Unbinding),
+    /// A request has waited for the connections of the previous leader.
+    QueueRequest(Box<(ReplyTo, QueueRequest)>),
     /// A load has returned this event. The permit is held until the event has been handled.
     Loaded(Box<BrokerEvent>, LoadPermit),
     Lifecycle(LifecycleEvent),
@@ -296,6 +298,8 @@ pub(crate) enum TimerEvent {
     Pin(PinTimer),
     /// A delayed attach continues on the worker of its connection.
     Attach(Box<(ReplyTo, AttachSession)>),
+    /// A request that waits for the connections of the previous leader is tried again.
+    QueueRequest(Box<(ReplyTo, QueueRequest)>),
     /// Changed cursors and acknowledgements are written.
     Flush,
     /// The periodic sweep runs.

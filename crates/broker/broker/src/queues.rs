@@ -25,6 +25,7 @@ pub(crate) mod deleted;
 pub(crate) mod dispatch;
 pub(crate) mod entry;
 pub(crate) mod expiry;
+mod failover;
 mod former_bindings;
 mod load;
 pub(crate) mod members;
@@ -123,6 +124,8 @@ pub(crate) struct Queue {
     assigned: u32,
     /// A [`QueueEvent::Dispatch`] is on its way, or will be posted by a worker that the queue awaits.
     is_dispatch_scheduled: bool,
+    /// The clients of a failed leader can still return with their consumers and deliveries.
+    awaits_clients: bool,
     /// A crash may have lost the delivery counts of the references below this queue offset.
     uncounted_below: u64,
     /// The engine time before which no further warning about waiting dead letters is logged.
@@ -306,6 +309,8 @@ pub(crate) struct Queues {
     /// Consumers, prefetch windows and unacknowledged deliveries, by connection.
     clients: QueueClients,
     placeholders: placeholders::Placeholders,
+    /// It exists for a moment after each change of the leader.
+    client_wait: Option<failover::ClientWait>,
     /// The messages that each worker has yet to deliver, by worker number.
     assigned: Vec<WorkerAssignments>,
     /// Unacknowledged deliveries that are reserved for the next connection of a session.
@@ -654,9 +659,9 @@ pub(crate) enum QueueTimer {
     RetryDeletions,
     /// The dead letters of deleted and of full queues are continued after a restart.
     RestoreDeadLetters,
-    /// The placeholders of a handover are checked. Contains the time of the first check, if this
-    /// is a later one.
-    Placeholders(Option<std::time::Instant>),
+    /// The wait for the connections of the previous leader is checked. Contains the time of the
+    /// first check, if this is a later one.
+    ClientWait(Option<std::time::Instant>),
 }
 
 /// Returns the operation that settles a delivery of a durable queue, for a write that must include

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    AuditedChange, ConnId, LoggedClient, Message, Now, Reply, Request, RequestError, RequestId,
-    SessionRequest, ShardId, log_client,
+    AuditedChange, ConnId, LoggedClient, Message, Notice, Now, Reply, Request, RequestError,
+    RequestId, SessionRequest, ShardId, log_client,
 };
 use bytes::Bytes;
 use catalog::Catalog;
@@ -577,6 +577,13 @@ impl Context for RequestContext<'_> {
     fn selector_fields(&self, message: &Message) -> selector::Fields {
         let mut protocols = self.shared.protocols.0.iter();
         protocols.find_map(|protocol| protocol.selector_fields(message)).unwrap_or_default()
+    }
+
+    fn tell_node(&mut self, conn: ConnId, notice: Notice) {
+        // A client inside the server ends with its kernel.
+        if self.shared.shards.shard_channels.is_cluster() && !self.shared.is_in_process(conn) {
+            self.sink.notice(conn, notice);
+        }
     }
 
     fn message_group<'m>(&self, message: &'m Message) -> Option<&'m [u8]> {

@@ -10,6 +10,7 @@
 
 mod connection;
 mod intercept;
+mod queue_client;
 mod queues;
 mod requests;
 mod saved;
@@ -127,7 +128,7 @@ pub(crate) struct Resumption {
     ready: VecDeque<ConnId>,
     /// The connections in [`Phase::Delayed`], each with the end of its delay.
     delayed: VecDeque<(Instant, ConnId)>,
-    /// The requests that acknowledge suppressed redeliveries, and that return their credit.
+    /// The requests that acknowledge suppressed redeliveries.
     corrections: VecDeque<(ConnId, Request)>,
     bytes: usize,
     queued_bytes: usize,
@@ -414,7 +415,9 @@ impl Resumption {
     ) -> Option<NumberedRequest> {
         let is_handover = self.handover.is_some();
         let disposition = self.update(conn, |connection| {
-            if let Request::Session(SessionRequest::Settle(settle)) = &mut request {
+            if let Request::Session(SessionRequest::Settle(settle)) = &mut request
+                && connection.queues.is_none()
+            {
                 connection.tags.on_settle(settle);
             }
             connection.saved.has_reported |= is_report(&request);
@@ -549,7 +552,7 @@ impl Resumption {
             }
             // The disconnect requeues the deliveries that were reclaimed, so settle them first.
             Some(Phase::Reclaiming { is_sent: true } | Phase::Attaching { is_sent: false }) => {
-                let settlements = if connection.tags.has_carried {
+                let settlements = if connection.tags.has_carried || connection.queues.is_some() {
                     connection.take_settlements()
                 } else {
                     Vec::new()
@@ -566,7 +569,7 @@ impl Resumption {
                 | Phase::Releasing,
             ) => {
                 if !connection.holds_last_messages() {
-                    return Departure::After(connection.held.take_all());
+                    return Departure::After(connection.take_last_requests());
                 }
                 // Send the settlements now, while the restored consumers exist. Keep the last
                 // messages, because after a disconnect nobody would get the replies that report
@@ -593,14 +596,14 @@ impl Resumption {
         let is_planned = true;
         let holds_requests = !connection.held.is_empty();
         // The next leader must learn that the owner of carried queue state has gone.
-        let may_be_carried = self.handover.is_some() && connection.needs_handover();
+        let may_be_carried = self.handover.is_some() && connection.is_queue_client_at_home();
         let needs_next_leader =
             (holds_requests && connection.keep_last_requests()) || may_be_carried;
         let deadline = now.instant + WAIT_MAX;
         let can_wait =
             needs_next_leader && connection.interrupt(is_planned, deadline, &mut |_| {}).is_ok();
         if !can_wait {
-            return Departure::After(connection.held.take_all());
+            return Departure::After(connection.take_last_requests());
         }
 
         // The interruption has added the requests in flight to the held ones, so filter them again.

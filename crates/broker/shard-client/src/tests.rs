@@ -2,6 +2,7 @@
 
 mod carried;
 mod failover;
+mod queues;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,7 @@ use broker::{
 };
 use broker_api::{
     AttachSession, ConnId, Delivery, Durability, Expiry, Notice, Now, Publish, QueueRequest, Reply,
-    Request, RequestId, SendRetained, SessionRequest, Subscribe, Will,
+    Request, RequestId, SendRetained, SessionRequest, ShardId, Subscribe, Will,
 };
 use bytes::Bytes;
 use model::budget::MemoryBudget;
@@ -21,6 +22,7 @@ use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Exchange, Record};
 use security::{Quota, RateLimit, TenantName};
 use storage::memory::MemoryEngine;
+use storage::{Engine, Op, WriteBatch, WriteMode};
 
 use crate::frame::{CONNECTION_WINDOW, SHARD_CONNECTION_WINDOW};
 use crate::framing::{Target, write_with};
@@ -146,6 +148,7 @@ struct Cluster {
     broker: Node,
     events: Arc<Events>,
     engine: Arc<MemoryEngine>,
+    shard: ShardId,
     now: Now,
     has_quorum: bool,
     is_connected: bool,
@@ -185,17 +188,47 @@ pub(crate) fn options(now: Now) -> TenantOptions {
 /// The port of a tenant that does not exist.
 const UNKNOWN_PORT: u16 = 2;
 
+/// Opens a kernel. That of a data shard knows that it is part of a cluster.
+fn open_kernel(
+    events: &Arc<Events>,
+    engine: &Arc<MemoryEngine>,
+    shard: ShardId,
+    now: Now,
+) -> Arc<KernelSlot> {
+    let mut node = broker_api::Node::default();
+    if shard != ShardId::META {
+        node.topology = broker_api::CurrentTopology::pending();
+    }
+    let options = move || TenantOptions { node: node.clone().into(), ..options(now) };
+
+    let slot = KernelSlot::new(events.clone(), 1, shard);
+    let ports = vec![(UNKNOWN_PORT, "missing".into())];
+    slot.open(engine.clone(), ports, Box::new(options)).unwrap();
+    slot
+}
+
 impl Cluster {
     fn new() -> Self {
+        Self::with_storage(ShardId::META, MemoryEngine::new())
+    }
+
+    /// Like [`Self::new`], with the kernel of a cluster's home.
+    fn of_home() -> Self {
+        // A data shard serves clients once this row says that it has the users of shard 0.
+        let row = Op::Put { table: "node", key: "meta_copy".into(), value: Bytes::new() };
+        let engine = MemoryEngine::new();
+        let write = WriteBatch { ops: vec![row], mode: WriteMode::Durable };
+        engine.submit(write, Box::new(|result| assert!(result.is_ok())));
+        Self::with_storage(ShardId::DEFAULT_HOME, engine)
+    }
+
+    fn with_storage(shard: ShardId, engine: MemoryEngine) -> Self {
         let now = Now { instant: Instant::now(), unix_ms: 1_000_000 };
         let events = Arc::<Events>::default();
-        let slot = KernelSlot::new(events.clone(), 1, broker_api::ShardId::META);
-        let ports = vec![(UNKNOWN_PORT, "missing".into())];
-        let engine = Arc::new(MemoryEngine::new());
-        slot.open(engine.clone(), ports, Box::new(move || options(now))).unwrap();
+        let engine = Arc::new(engine);
+        let slot = open_kernel(&events, &engine, shard, now);
         let mut leader = Node::new(&slot);
-        let mut broker =
-            Node::new(&KernelSlot::new(Arc::<Events>::default(), 1, broker_api::ShardId::META));
+        let mut broker = Node::new(&KernelSlot::new(Arc::<Events>::default(), 1, ShardId::META));
         leader.gateway.set_epoch(Some(1));
         leader.shard_conn = leader.gateway.accept(now, "broker");
         broker.shard_conn = broker.gateway.dial(now, "leader");
@@ -207,6 +240,7 @@ impl Cluster {
             broker,
             events,
             engine,
+            shard,
             now,
             has_quorum,
             is_connected,

@@ -46,8 +46,9 @@ pub(crate) struct OpenConnection {
     /// Whether the connection declared an exclusive queue, which must be deleted before close-ok is
     /// sent.
     pub(crate) exclusive: bool,
-    /// Whether the connection has declared a quorum queue. Its transient publishes then ask for a
-    /// reply too, so that a later basic.get waits until they are stored.
+    /// Whether the connection has declared a quorum queue, or has published to one in a cluster. Its
+    /// transient publishes then ask for a reply too, so that a later basic.get waits until they are
+    /// stored, and so that they are repeated after a failover.
     pub(crate) uses_quorum: bool,
     /// The total size of incomplete message bodies.
     pub(crate) assembling: usize,

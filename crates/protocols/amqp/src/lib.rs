@@ -100,7 +100,7 @@ impl Protocol for Amqp {
     }
 
     fn shard_routing(&self) -> ShardRouting {
-        ShardRouting { needs_handover: true, ..ShardRouting::default() }
+        ShardRouting { is_queue_client: true, ..ShardRouting::default() }
     }
 
     fn builtins(&self) -> Vec<Declare> {

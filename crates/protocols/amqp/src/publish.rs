@@ -4,8 +4,8 @@
 //! ```text
 //! persistent   the broker replies when the message is stored
 //! transient    the broker replies when the message is routed, or stored for a quorum queue
-//! transient, without confirms and not mandatory: no reply is requested, unless the connection has
-//!              declared a quorum queue
+//! transient, without confirms and not mandatory: no reply is requested, unless the connection is
+//!              known to use a quorum queue
 //! ```
 //!
 //! A channel's number can be reused, so its *generation* identifies it. A publish is *unchecked*

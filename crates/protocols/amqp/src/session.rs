@@ -388,11 +388,12 @@ impl AmqpSession {
 
     fn on_notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         match notice {
-            // The leader has handed over. The next one reports it if it blocks publishers too.
+            // The next leader reports it if it blocks publishers too.
             Notice::Interrupted => {
                 self.blocked = false;
                 if let Stage::Open(open_connection) = &mut self.stage {
                     open_connection.set_blocked(cx, false);
+                    open_connection.interrupt_transactions();
                 }
                 Ok(())
             }
@@ -414,6 +415,12 @@ impl AmqpSession {
                     Err(Termination::Error(error)) => Err(self.fail(cx, error)),
                     Err(Termination::Close(close)) => Err(close),
                 }
+            }
+            Notice::TransientStored => {
+                if let Stage::Open(open_connection) = &mut self.stage {
+                    open_connection.uses_quorum = true;
+                }
+                Ok(())
             }
             // No action is needed: deliveries are not buffered here, and TCP backpressure throttles
             // publishers.

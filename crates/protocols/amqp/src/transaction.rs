@@ -15,6 +15,7 @@ use broker_api::{
 };
 use model::reached_limits::exceeds;
 
+use crate::channel::ChannelSlot;
 use crate::connection::{Continuation, OpenConnection, ReturnableMessage};
 use crate::dispatch::unimplemented_method;
 use crate::error::{AmqpError, Resource};
@@ -93,6 +94,13 @@ impl Transaction {
         self.bytes + self.settled.capacity() * size_of::<(Entry, Settlement)>()
     }
 
+    /// Makes the commit fail if a message no longer finds its queues, which a failover can have lost.
+    fn require_queues(&mut self) {
+        for uncommitted in &mut self.publishes {
+            uncommitted.publish.mandatory = true;
+        }
+    }
+
     /// Requeues the deliveries that the transaction would have settled.
     pub(crate) fn abandon(self, cx: &mut Context<'_>) {
         let tags = self.settled.into_iter().filter_map(|(entry, _)| entry.tag);
@@ -146,6 +154,10 @@ impl Transaction {
         } else if *rejection == RequestError::OutOfRange {
             let text = "the transaction was rolled back: a message that it settles has returned to its \
                         queue with a change of the leader or of the permissions";
+            AmqpError::new(ReplyCode::PreconditionFailed, text)
+        } else if *rejection == RequestError::Unmatched {
+            let text = "the transaction was rolled back: the queue of one of its messages does not exist \
+                        after a change of the leader";
             AmqpError::new(ReplyCode::PreconditionFailed, text)
         } else if let RequestError::Limit(_) | RequestError::InvalidRecord(_) = rejection {
             let text = format!("the transaction was rolled back: {rejection}");
@@ -205,6 +217,17 @@ impl OpenConnection {
             }
         }
         Ok(())
+    }
+
+    /// Prepares the open transactions for the next leader.
+    pub(crate) fn interrupt_transactions(&mut self) {
+        for slot in self.channels.values_mut() {
+            if let ChannelSlot::Open(channel) = slot
+                && let Some(transaction) = &mut channel.transaction
+            {
+                transaction.require_queues();
+            }
+        }
     }
 
     /// Records the queues of a transaction's last message, which was published to `exchange`.

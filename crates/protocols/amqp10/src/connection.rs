@@ -446,8 +446,8 @@ impl Connection {
         }
     }
 
-    /// Prepares for the next leader, which has restored the consumers without credit (ADR 118).
-    pub(crate) fn on_handover(&mut self, cx: &mut Context<'_>) {
+    /// Prepares for the next leader, which has restored the consumers without credit.
+    pub(crate) fn on_leader_change(&mut self, cx: &mut Context<'_>) {
         self.restart_consumers(cx);
         self.end_browsers(cx);
         // The next leader reports it if it blocks publishers too.

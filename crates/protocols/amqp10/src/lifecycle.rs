@@ -311,7 +311,7 @@ impl Lifecycle {
 
     fn on_notice(&mut self, cx: &mut Context<'_>, notice: Notice) -> Result<(), Close> {
         match (notice, &mut self.stage) {
-            (Notice::Interrupted, Stage::Open(connection)) => connection.on_handover(cx),
+            (Notice::Interrupted, Stage::Open(connection)) => connection.on_leader_change(cx),
             (Notice::Draining | Notice::BrokerClosed, _) => {
                 let text = "the server is shutting down or its leader has changed; connect again";
                 self.fail(cx, error(ConnectionError::ConnectionForced, text));

@@ -79,7 +79,7 @@ impl Protocol for Leafnode {
             publishes_directly: true,
             receives_consumer_output: true,
             works_without_home: false,
-            needs_handover: false,
+            is_queue_client: false,
         }
     }
 

@@ -440,6 +440,7 @@ impl LeafLinkSession {
             | Notice::BrokersChanged
             | Notice::ReportClient
             | Notice::ShareSuspended
+            | Notice::TransientStored
             | Notice::Shard(_)
             | Notice::PublishingBlocked(_)
             | Notice::Throttled(_)

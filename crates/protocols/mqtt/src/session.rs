@@ -567,6 +567,7 @@ impl Session {
             | Notice::LameDuck
             | Notice::BrokersChanged
             | Notice::ReportClient
+            | Notice::TransientStored
             | Notice::Shard(_)
             | Notice::PublishDenied(_) => return Ok(()),
         };

@@ -73,7 +73,7 @@ impl Protocol for Nats {
             publishes_directly: true,
             receives_consumer_output: true,
             works_without_home: true,
-            needs_handover: false,
+            is_queue_client: false,
         }
     }
 

@@ -170,6 +170,7 @@ impl<F: FrontEnd> TaskSession<F> {
             | Notice::BrokersChanged
             | Notice::ReportClient
             | Notice::ShareSuspended
+            | Notice::TransientStored
             | Notice::Shard(_) => Ok(()),
         }
     }

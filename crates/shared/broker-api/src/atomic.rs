@@ -12,8 +12,9 @@ pub const ATOMIC_MESSAGES_MAX: usize = 1_000_000;
 pub struct AtomicPublish {
     /// The messages in order: at most [`ATOMIC_MESSAGES_MAX`], with at most
     /// [`model::limits::TRANSACTION_BYTES_MAX`] bytes unless there is only one. They cannot be
-    /// retained, and their `session_state`, `stream_write`, `mandatory` and `block_when_full` must be
-    /// unset.
+    /// retained, and their `session_state`, `stream_write` and `block_when_full` must be unset. The request
+    /// fails with `Unmatched` if a `mandatory` one has lost one of its [`Self::queues`], or is routed
+    /// now and matches nothing.
     pub publishes: Vec<Publish>,
     /// For each message, the result of an earlier [`crate::WriteRequest::FindQueues`], which replaces the
     /// present bindings. A message without an entry is routed now.

@@ -125,6 +125,9 @@ pub struct DeliveryTag {
 }
 
 impl DeliveryTag {
+    /// A tag that no delivery has.
+    pub const NONE: Self = Self { source: u64::MAX - 1, offset: u64::MAX };
+
     /// Returns `false` for a queue's transient message. Such offsets count down from the top of the
     /// range, and name other messages after a restart.
     pub fn is_stable(self) -> bool {

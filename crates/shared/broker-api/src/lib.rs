@@ -40,6 +40,7 @@ mod member;
 mod meter;
 mod outbox;
 mod random;
+mod reclaim;
 mod reply;
 mod request;
 mod request_group;
@@ -114,6 +115,7 @@ pub use member::{GroupInfo, Member, MemberFilter, member_token};
 pub use meter::{EventCount, METER_INTERVAL_MS, MessageEvent, MessageMeter};
 pub use outbox::{Outbox, RequestQueue};
 pub use random::{SecureRandom, Seed};
+pub use reclaim::{ConsumerPlace, QueueNotice, RecordedQueues};
 pub use reply::{
     Appended, Declared, DurableSubscription, ExchangeStatus, Located, Published, Pulled,
     QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,

@@ -864,7 +864,7 @@ pub enum HeaderMatchMode {
 }
 
 /// A consumer of a queue.
-#[derive(Debug, wire::Wire)]
+#[derive(Clone, Debug, PartialEq, Eq, wire::Wire)]
 pub struct Consume {
     /// The consumer number, chosen by the session.
     pub number: u32,

@@ -244,3 +244,28 @@ impl_from_group!(
     Access(AccessRequest),
     Service(ServiceRequest)
 );
+
+impl Request {
+    /// Returns `false` if the reply can wait for new messages or for other clients. A handover and a
+    /// planned stop wait for the replies to all other requests.
+    #[inline]
+    pub fn is_answered_promptly(&self) -> bool {
+        match self {
+            Self::Queue(QueueRequest::Credit { change: crate::CreditChange::Drain, .. }) => false,
+            Self::Publish(_)
+            | Self::Write(_)
+            | Self::Stream(_)
+            | Self::Session(_)
+            | Self::Queue(_)
+            | Self::Access(_) => true,
+            Self::Consumer(command) => !matches!(
+                command.operation,
+                crate::ConsumerOperation::Acquire(_) | crate::ConsumerOperation::AwaitAvailable(_)
+            ),
+            Self::Shard(request) => {
+                matches!(**request, ShardRequest::Reclaim(_) | ShardRequest::ReclaimRecorded(_))
+            }
+            Self::Read(_) | Self::Service(_) => false,
+        }
+    }
+}

@@ -152,6 +152,9 @@ pub enum Notice {
     Throttled(Duration),
     /// Permission was denied for a publish to this address that did not request a reply.
     PublishDenied(Address),
+    /// In a cluster, a queue stores a transient message whose publish did not request a reply. Only
+    /// a publish that requests one is repeated after a failover.
+    TransientStored,
     /// The client's permissions were reduced. The session must drop queued messages outside this
     /// scope.
     PermissionsReduced(Scope),
@@ -209,9 +212,9 @@ pub struct ShardRouting {
     /// `true` if a connection is of use while its home is unavailable, and has no state there but
     /// such subscriptions. The sessions must handle [`Notice::Interrupted`].
     pub works_without_home: bool,
-    /// `true` if a connection continues with the next leader of its home only after a planned
-    /// handover. It narrows [`Protocol::survives_failover`] (ADR 118).
-    pub needs_handover: bool,
+    /// `true` if a connection owns queues and holds their deliveries without a session, as in AMQP.
+    /// Its node restores both on the next leader, and repeats its publishes there (ADR 169).
+    pub is_queue_client: bool,
 }
 
 /// Correlates a request with its reply. The session chooses it, and it must be unique among the

@@ -224,6 +224,9 @@ pub enum ShardRequest {
     /// Takes over the queue state with the key of a [`ShardNotice::Carried`]. Its consumers get no
     /// messages until their requests are repeated. Reply: `Done`, or `Error(NotFound)`.
     Reclaim(u64),
+    /// Takes over those of these consumers and deliveries that are still available after a failover
+    /// (ADR 169). Reply: `Done`.
+    ReclaimRecorded(crate::RecordedQueues),
     /// Delivers the messages of a [`ShardNotice::UnsentRetained`], if their subscription still
     /// exists. Reply: `Done`.
     ResumeRetained(UnsentRetained),
@@ -281,6 +284,8 @@ pub enum ShardNotice {
     Carried(u64),
     /// A planned handover has interrupted the retained messages of a new subscription.
     UnsentRetained(UnsentRetained),
+    /// A fact about the connection's use of queues (ADR 169).
+    Queue(crate::QueueNotice),
 }
 
 impl From<ShardRequest> for crate::Request {

@@ -8,20 +8,17 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use broker_api::{
-    AccessRequest, ClientEventKind, ConnId, DetachSession, DisconnectReason, ExchangeStatus,
-    Notice, Now, Operation, Publish, Published, QueueRequest, ReadRequest, Reply, Request,
-    RequestError, RequestId, RequestQueue, ServiceRequest, SessionRequest, StreamRequest,
-    WriteRequest,
+    AccessRequest, ClientEventKind, ConnId, DetachSession, DisconnectReason, Notice, Now,
+    Operation, Publish, Published, QueueRequest, ReadRequest, Reply, Request, RequestError,
+    RequestId, RequestQueue, ServiceRequest, SessionRequest, StreamRequest, WriteRequest,
 };
 
 use super::handle::TenantHandle;
-use super::handlers::access::admission::{Lifetime, account_request};
-use super::handlers::access::audit::record_queue;
+use super::handlers::access::admission::account_request;
 use super::handlers::access::authorize::reject_denied;
 use super::state::TenantState;
 use crate::auth::AuthEvent;
-use crate::broker::borrow::{QueueHandler, SessionHandler, TopologyHandler};
-use crate::broker::handlers::client_events::{describe_consumer, report_subscription};
+use crate::broker::borrow::{QueueHandler, SessionHandler};
 use crate::broker::handlers::client_history::on_client_history_event;
 use crate::broker::handlers::session::leaf_link::announce_interest;
 use crate::broker::handlers::session::subscribe::limit_subscription;
@@ -36,13 +33,11 @@ use crate::limits::LimitEvent;
 use crate::pins::PinTimer;
 use crate::presence::PresenceEvent;
 use crate::publish::run::RunLookups;
-use crate::queues::clients::CONSUMER_BYTES;
 use crate::queues::{QueueEvent, QueueTimer};
 use crate::request_context::RequestContext;
 use crate::retained::RetainedEvent;
 use crate::sessions::{SessionEvent, has_will};
 use crate::sharding::shards::HAS_SHARDS;
-use crate::streams::registry::is_stream_queue;
 use crate::streams::retention::submit_trims;
 use crate::streams::view_sweep::write_histories;
 use crate::streams::{StreamEvent, StreamTimer};
@@ -232,7 +227,9 @@ impl TenantHandle {
             }
             Request::Queue(request) => {
                 self.with_state(cx, reply_to, |state, cx| {
-                    state.topology_handler().queue_request(cx, reply_to, request)
+                    if let Some(request) = state.yield_to_returning_clients(cx, reply_to, request) {
+                        state.topology_handler().queue_request(cx, reply_to, request);
+                    }
                 });
             }
             Request::Session(request) => self.session_request(cx, reply_to, request),
@@ -241,6 +238,26 @@ impl TenantHandle {
             Request::Service(request) => self.service_request(cx, reply_to, request),
             // The tenant dispatcher handles these.
             Request::Shard(_) => cx.reject(reply_to, RequestError::NotFound),
+        }
+    }
+
+    /// Tries a request again that has waited for the connections of the previous leader.
+    fn retry_queue_request(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        (reply_to, request): (ReplyTo, QueueRequest),
+    ) {
+        let is_open = self.broker.lock().connections.get(reply_to.conn).is_some();
+        if !is_open {
+            return;
+        }
+
+        // The client can have lost its permission while it waited.
+        let request = Request::Queue(request);
+        cx.requester = Some(reply_to.conn);
+        match self.authorize(cx, reply_to.conn, &request) {
+            Ok(()) => self.execute(cx, reply_to, request),
+            Err(error) => reject_denied(cx, reply_to, &request, error),
         }
     }
 
@@ -494,13 +511,12 @@ impl TenantHandle {
             EventKind::Unbind(reply_to, unbinding) => {
                 broker.lock().topology_handler().finish_unbinding(cx, reply_to, unbinding)
             }
+            EventKind::QueueRequest(delayed) => self.retry_queue_request(cx, *delayed),
 
             EventKind::Auth(event) => self.on_auth_event(cx, event),
             EventKind::Stream(event) => self.on_stream_event(cx, event),
             EventKind::Queue(event) => broker.lock().queue_handler().on_queue_event(cx, event),
-            EventKind::Session(event) => {
-                broker.lock().session_handler().on_session_event(cx, event)
-            }
+            EventKind::Session(it) => broker.lock().session_handler().on_session_event(cx, it),
             EventKind::Consumer(event) => self.on_consumer_event(cx, event),
             EventKind::Retained(RetainedEvent::Deliver(conn)) => {
                 broker.lock().confirmation_handler().resume_retained(cx, conn)
@@ -702,9 +718,9 @@ impl TenantHandle {
                 TimerEvent::Queue(QueueTimer::RestoreDeadLetters) => {
                     broker.lock().queue_handler().restore_dead_letters(cx)
                 }
-                TimerEvent::Queue(QueueTimer::Placeholders(since)) => {
+                TimerEvent::Queue(QueueTimer::ClientWait(since)) => {
                     let since = since.unwrap_or(cx.now.instant);
-                    broker.lock().check_placeholders(cx, since)
+                    broker.lock().check_client_wait(cx, since)
                 }
                 TimerEvent::Queue(QueueTimer::RetryDeletions) => {
                     broker.lock().queue_handler().finish_deletions(cx)
@@ -721,6 +737,9 @@ impl TenantHandle {
                     let (reply_to, _) = &*delayed;
                     let worker = reply_to.conn.worker;
                     cx.shared.post(worker, OrderEvent::Attach(delayed));
+                }
+                TimerEvent::QueueRequest(delayed) => {
+                    cx.shared.post(delayed.0.conn.worker, EventKind::QueueRequest(delayed))
                 }
 
                 TimerEvent::Flush => broker.lock().cursor_handler().flush(cx),
@@ -850,85 +869,6 @@ impl TenantState {
             }
             StreamRequest::InheritDenies(request) => streams.inherit_denies(cx, reply_to, &request),
             StreamRequest::ListMoves => self.list_moves(cx, reply_to),
-        }
-    }
-}
-
-impl TopologyHandler<'_> {
-    fn queue_request(
-        &mut self,
-        cx: &mut RequestContext<'_>,
-        reply_to: ReplyTo,
-        request: QueueRequest,
-    ) {
-        let conn = reply_to.conn;
-        match request {
-            QueueRequest::Declare(declare) => self.declare(cx, reply_to, declare),
-            QueueRequest::Delete(delete) => self.delete(cx, reply_to, delete),
-            QueueRequest::Bind(binding) => self.queue_handler().bind(cx, reply_to, binding),
-            QueueRequest::Unbind(binding) => self.unbind_request(cx, reply_to, binding),
-            QueueRequest::ListBindings(first) => cx.reply(reply_to, self.list_bindings(&first)),
-
-            QueueRequest::Describe(name) => {
-                let reply = self.queue_handler().describe_queue(cx, conn, &name);
-                cx.reply(reply_to, reply);
-            }
-            QueueRequest::DescribeExchange(name) => {
-                let reply = match self.catalog.exchange(&name) {
-                    Some(exchange) => {
-                        Reply::Exchange(ExchangeStatus { declaration: exchange.clone() })
-                    }
-                    None => Reply::Error(RequestError::NotFound),
-                };
-                cx.reply(reply_to, reply);
-            }
-            QueueRequest::Purge(name) => {
-                let reply = match self.queues.usable(conn, &name) {
-                    Ok(_) if is_stream_queue(self.catalog, &name) => {
-                        Reply::Error(RequestError::Reserved)
-                    }
-                    Ok(id) => {
-                        record_queue(cx, self.queues, conn, "purge queue", id);
-                        Reply::Purged(self.queues.purge(cx, self.timers, id))
-                    }
-                    Err(error) => Reply::Error(error),
-                };
-                cx.reply(reply_to, reply);
-            }
-
-            QueueRequest::Consume(consume) => {
-                let number = consume.number;
-                let bytes =
-                    CONSUMER_BYTES + consume.selector.as_deref().map_or(0, selector::memory);
-                match self.admission().admit(cx, Lifetime::Connection, bytes) {
-                    Ok(()) => self.queue_handler().consume(cx, reply_to, consume),
-                    Err(error) => cx.reject(reply_to, error),
-                }
-                // If the request has failed to create a consumer, `describe` finds none, and no
-                // event is reported.
-                let describe = || describe_consumer(self.queues, conn, number);
-                report_subscription(cx, conn, ClientEventKind::Subscribed, describe);
-            }
-            QueueRequest::Cancel(number) => {
-                // The event comes first, because it describes the consumer that is removed.
-                let describe = || describe_consumer(self.queues, conn, number);
-                report_subscription(cx, conn, ClientEventKind::Unsubscribed, describe);
-                self.queue_handler().cancel_request(cx, reply_to, number)
-            }
-
-            QueueRequest::SetPrefetch { prefetch_id, size } => {
-                self.set_prefetch(cx, reply_to, prefetch_id, size)
-            }
-            QueueRequest::Credit { number, change } => self.queues.change_credit(
-                cx,
-                self.timers,
-                self.connections,
-                reply_to,
-                number,
-                change,
-            ),
-            QueueRequest::Browse(browse) => self.queues.start_browse(cx, reply_to, browse),
-            QueueRequest::Pull(pull) => self.queue_handler().pull(cx, reply_to, &pull),
         }
     }
 }

@@ -203,6 +203,10 @@ impl TenantState {
         let limits =
             |options: &QueueOptions| (options.is_stream, options.max_age_ms, options.max_bytes);
 
+        if handover.is_none() && shared.shards.shard_channels.is_cluster() && !queues.is_empty() {
+            self.queues.await_clients();
+        }
+
         let mut carried = handover.map(|mark| mark.read_messages(cx)).unwrap_or_default();
         let mut limited_streams = Vec::new();
         for (id, declared) in queues {
@@ -230,7 +234,10 @@ impl TenantState {
 
         if let Some(mark) = handover {
             self.queues.restore_placeholders(&mark.queues);
-            self.timers.add(cx.now().instant, TimerEvent::Queue(QueueTimer::Placeholders(None)));
+            self.queues.await_placeholders();
+        }
+        if self.queues.is_waiting_for_clients() {
+            self.timers.add(cx.now().instant, TimerEvent::Queue(QueueTimer::ClientWait(None)));
         }
 
         // Queues that have overflowed or were deleted can still owe dead letters. Leave those to a

@@ -151,7 +151,8 @@ impl Queues {
         let Some(queue) = self.map.get_mut(&id) else { return 0 };
         let takes_turns =
             queue.strategy == BalanceStrategy::RoundRobin && queue.selection.is_none();
-        if queue.backlog.ready() > 0 || !takes_turns || !queue.is_unconditional() {
+        let must_wait = queue.backlog.ready() > 0 || queue.awaits_clients;
+        if must_wait || !takes_turns || !queue.is_unconditional() {
             return 0;
         }
 

@@ -24,6 +24,8 @@ const FREE_PARTS: usize = 8;
 const RESIDENT_BYTES: usize = 1 << 20;
 /// Maximum number of entries that one batch read from a log fills.
 const FILL_MAX: usize = WINDOW_ENTRIES;
+/// Maximum number of ready messages of one priority among which a client's deliveries are searched.
+const SEARCH_MAX: usize = 1 << 20;
 /// The number of high-priority messages that can overtake a normal one in a row.
 const HIGH_TURNS: u8 = 2;
 
@@ -226,6 +228,11 @@ impl Backlog {
         self.next_order > 0
     }
 
+    /// Returns `true` if a message has an order below this one.
+    pub(super) fn has_below(&self, order: u64) -> bool {
+        self.levels().filter_map(PriorityLevel::head).any(|entry| entry.order < order)
+    }
+
     /// Returns the balancing key of the next message, if the strategy uses one.
     pub(super) fn key(&self) -> Option<BalanceKey> {
         self.levels().find_map(PriorityLevel::head)?.key
@@ -262,6 +269,23 @@ impl Backlog {
             next.find(|entry| entry.redelivered && entry.queue_offset() == Some(queue_offset))
         })?;
         self.take_at(priority, order)
+    }
+
+    /// Takes the stored messages whose queue offsets are keys of `wanted`.
+    pub(super) fn take_stored<T>(&mut self, wanted: &BTreeMap<u64, T>) -> Vec<QueueEntry> {
+        let Some((&last, _)) = wanted.last_key_value() else { return Vec::new() };
+        let mut places = Vec::new();
+        for level in self.levels() {
+            // Stored messages enter a level in the order of their offsets, so the search can end.
+            let is_in_range = |entry: &QueueEntry| entry.queue_offset().is_none_or(|at| at <= last);
+            let ready = level.ready.starting_at(0).take_while(is_in_range).take(SEARCH_MAX);
+            for entry in level.returned.values().cloned().chain(ready) {
+                if entry.queue_offset().is_some_and(|at| wanted.contains_key(&at)) {
+                    places.push((entry.priority, entry.order));
+                }
+            }
+        }
+        places.into_iter().filter_map(|(priority, order)| self.take_at(priority, order)).collect()
     }
 
     /// Takes a message from any place in an existing priority level.

@@ -34,6 +34,7 @@ pub(super) struct CarriedConsumer {
     pub(super) client: u32,
     pub(super) number: u32,
     pub(super) priority: i32,
+    pub(super) arrival: u64,
     pub(super) is_exclusive: bool,
     /// It is the single active consumer.
     pub(super) is_active: bool,
@@ -211,11 +212,9 @@ impl Queues {
             .filter(|(conn, client)| client.uses_queues() && is_carried(*conn))
             .collect();
 
-        // A connection that has not returned since the previous handover knows only its old key.
-        let old_keys: BTreeMap<_, _> =
-            self.placeholders.by_key.iter().map(|(key, conn)| (*conn, *key)).collect();
         for (index, (conn, client)) in (0..).zip(clients) {
-            let key = old_keys.get(&conn).copied().unwrap_or_else(|| next_random(&mut self.random));
+            // A connection keeps its key, because it can miss the notice of this handover.
+            let key = client.key.unwrap_or_else(|| next_random(&mut self.random));
             snapshot.indexes.insert(conn, index);
             snapshot.queues.clients.push(CarriedClient::new(key, client));
         }

@@ -19,6 +19,8 @@ pub(crate) const WINDOW_BYTES: usize = 32;
 /// State that only consumers need. It is allocated on first use.
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerState {
+    /// The number under which a handover stores this state, once the connection's node knows it.
+    pub(super) key: Option<u64>,
     /// Maps consumer numbers to queue ids.
     pub(super) consumers: HashMap<u32, QueueId>,
     /// The queues whose consumer has lost its permission, with that consumer's number.
@@ -178,11 +180,14 @@ impl Queues {
         self.clients.entry(conn).windows.entry(window).or_insert(PrefetchWindow { size, used: 0 });
     }
 
+    /// Returns whether a delivery is outstanding on a connection.
+    pub(crate) fn has_delivery(&self, conn: ConnId, tag: DeliveryTag) -> bool {
+        self.clients.get(conn).is_some_and(|client| client.unsettled.contains_key(&tag))
+    }
+
     /// Returns whether all deliveries of these settlements are outstanding on a connection.
     pub(crate) fn has_deliveries(&self, conn: ConnId, settlements: &[Settle]) -> bool {
-        let client = self.clients.get(conn);
-        let mut tags = settlements.iter().flat_map(|settle| &settle.tags);
-        tags.all(|tag| client.is_some_and(|client| client.unsettled.contains_key(tag)))
+        settlements.iter().flat_map(|settle| &settle.tags).all(|tag| self.has_delivery(conn, *tag))
     }
 
     /// Removes an unacknowledged delivery from a connection and frees its prefetch slots.

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use broker_api::{
-    ConnId, Consume, Delivery, DeliveryTag, Limit, Matched, Notice, Reply, RequestError, Settlement,
+    ConnId, Consume, Delivery, DeliveryTag, Limit, Matched, Notice, QueueNotice, Reply,
+    RequestError, Settlement,
 };
 use hashbrown::HashMap;
 use selector::Selector;
@@ -22,6 +23,7 @@ use crate::context::sink::ReplyTo;
 use crate::context::timers::Timers;
 use crate::context::{Context, EventContext};
 use crate::routing::balance::{BalanceKey, BalanceStrategy};
+use crate::routing::groups::is_shared_queue;
 use crate::streams::single_records::LoadResult;
 
 /// Maximum number of consumers per connection.
@@ -52,7 +54,7 @@ pub(super) struct QueueConsumer {
     /// The number of messages that it can still get, if it needs credit.
     pub(super) credit: Option<u32>,
     pub(super) selector: Option<Box<Selector>>,
-    /// The number of consumers that the queue had got before this one. The queue assigns it.
+    /// A number that is above those of the consumers that have joined the queue before this one.
     arrival: u64,
     /// The turn in which it has got its latest message. Only a queue with a selection counts turns.
     pub(super) last_turn: u64,
@@ -123,14 +125,28 @@ impl QueueConsumers {
         &self.all[index]
     }
 
+    pub(super) fn has_active(&self) -> bool {
+        self.active.is_some()
+    }
+
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.exclusive
+    }
+
+    /// Adds a consumer at the place of its arrival. It comes last if another one has that place.
     fn add(&mut self, mut consumer: QueueConsumer, exclusive: bool) -> Rank {
-        consumer.arrival = self.arrivals;
-        self.arrivals += 1;
+        let find = |rank| self.all.binary_search_by_key(&rank, QueueConsumer::rank);
+        if find(consumer.rank()).is_ok() {
+            consumer.arrival = self.arrivals;
+        }
+        let rank = consumer.rank();
+        let at = find(rank).expect_err("no consumer has the next arrival");
+
+        self.arrivals = self.arrivals.max(consumer.arrival + 1);
         self.exclusive = exclusive;
         self.had_one = true;
-        let at = self.all.partition_point(|other| other.priority >= consumer.priority);
         self.all.insert(at, consumer);
-        self.all[at].rank()
+        rank
     }
 
     /// Replaces the consumer with the same connection and number, and returns it. The rank stays.
@@ -154,6 +170,7 @@ impl QueueConsumers {
                 client: *clients.get(&consumer.conn)?,
                 number: consumer.number,
                 priority: consumer.priority,
+                arrival: consumer.arrival,
                 is_exclusive: self.exclusive,
                 is_active: self.active == Some((consumer.conn, consumer.number)),
                 groups: groups.remove(&consumer.rank()).unwrap_or_default(),
@@ -163,7 +180,7 @@ impl QueueConsumers {
 
     /// Adds a carried consumer. It has no credit, so it gets no messages until it is replaced.
     pub(super) fn restore(&mut self, conn: ConnId, carried: &CarriedConsumer) -> Rank {
-        let CarriedConsumer { number, priority, is_exclusive, is_active, .. } = *carried;
+        let CarriedConsumer { number, priority, arrival, is_exclusive, is_active, .. } = *carried;
         let windows = Arc::default();
         let consumer = QueueConsumer {
             conn,
@@ -173,7 +190,7 @@ impl QueueConsumers {
             windows,
             credit: Some(0),
             selector: None,
-            arrival: 0,
+            arrival,
             last_turn: 0,
         };
         if is_active {
@@ -264,7 +281,7 @@ impl Queues {
         consume: Consume,
     ) {
         let conn = reply_to.conn;
-        // After a planned change of the leader, a returning connection takes back (reclaims) its
+        // After a change of the leader, a returning connection takes back (reclaims) its
         // consumers and repeats their requests. Such a request replaces the existing consumer.
         let existing = self.clients.get(conn).and_then(|it| it.consumers.get(&consume.number));
         let reclaimed = existing.copied().filter(|id| self.id(&consume.queue) == Some(*id));
@@ -281,6 +298,7 @@ impl Queues {
             Err(error) => return cx.reject(reply_to, error),
         };
 
+        let queue = self.map.get_mut(&id).expect("the name index has only live ids");
         let consumer = QueueConsumer {
             conn,
             number: consume.number,
@@ -290,10 +308,9 @@ impl Queues {
             // A consumer that uses credit starts with none. `None` means that it needs no credit.
             credit: if consume.needs_credit { Some(0) } else { None },
             selector,
-            arrival: 0,
+            arrival: queue.consumers.arrivals,
             last_turn: 0,
         };
-        let queue = self.get_mut(id).expect("the name index has only live ids");
         if reclaimed.is_some() {
             let replaced = queue.consumers.replace(consumer);
             if let Some(selection) = &mut queue.selection {
@@ -304,6 +321,14 @@ impl Queues {
             let rank = queue.consumers.add(consumer, consume.exclusive);
             queue.select_for(rank);
             self.client_bytes += CONSUMER_BYTES;
+            // The member of a shared subscription is restored with its session.
+            if !is_shared_queue(&consume.queue) {
+                let number = consume.number;
+                let arrival = rank.arrival;
+                cx.tell_node(conn, QueueNotice::Arrived { number, arrival }.into());
+                self.tell_node_of_use(cx, conn, id);
+                self.tell_node_of_key(cx, conn);
+            }
         }
         self.clients.entry(conn).consumers.insert(consume.number, id);
         self.forget_revoked(conn, id);
@@ -313,7 +338,7 @@ impl Queues {
     }
 
     /// Returns the id of the requested queue, if the connection can add this consumer to it.
-    fn check_new_consumer(
+    pub(super) fn check_new_consumer(
         &mut self,
         conn: ConnId,
         consume: &Consume,

@@ -126,6 +126,7 @@ impl Queues {
         &mut self,
         cx: &mut impl EventContext<QueueEvent>,
         timers: &mut Timers<impl From<QueueTimer>>,
+        conn: ConnId,
         id: QueueId,
         declaration: &QueueDeclaration,
     ) -> Reply {
@@ -134,6 +135,7 @@ impl Queues {
             return Reply::Error(RequestError::DifferentQueue(Box::new(existing)));
         }
 
+        self.tell_node_of_use(cx, conn, id);
         self.mark_used(cx, timers, id);
         self.enforce_limits(cx, timers, id);
         let status = self.get(id).expect("enforcing limits does not delete a queue").status();
@@ -186,6 +188,7 @@ impl Queues {
         let clock = engine.clock_ms();
         let owner = None;
         let mut queue = Queue::new(declaration, owner, clock, config);
+        queue.awaits_clients = self.must_await_clients(&queue.declaration);
         self.restore_entries(engine, id, &mut queue, shutdown, carried);
         queue.restored = queue.backlog.used_orders();
         // Assume that restored messages can expire, because their own TTLs are unknown until they
@@ -241,6 +244,10 @@ impl Queues {
                     continue;
                 }
 
+                // A delivery that a failover ends must count against no delivery limit.
+                if queue.awaits_clients {
+                    entry.deliveries = entry.deliveries.saturating_sub(1);
+                }
                 if needs_sizes {
                     entry.set_bytes(sizes.of(engine, reference.log, reference.offset));
                 }

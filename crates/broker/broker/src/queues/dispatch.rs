@@ -120,7 +120,9 @@ impl Queue {
         entry: &QueueEntry,
         head: Head,
     ) -> Option<DeadLetterReason> {
+        // After a failover, a new message can have waited for the return of its consumer.
         let is_expired = head == Head::Waited
+            && !self.awaits_clients
             && entry.expires_ms().is_some_and(|expiry| expiry <= cx.engine().clock_ms());
         let delivery_limit = self.declaration.options().delivery_limit;
         if is_expired {
@@ -418,6 +420,10 @@ impl Queues {
 
             // A delivery can outlive its queue, so its settlement can dispatch a deleted one.
             let Some(queue) = self.map.get_mut(&id) else { return };
+            if queue.must_postpone_dispatch() {
+                self.postpone(id);
+                return;
+            }
             if queue.selection.is_some() {
                 return self.dispatch_selected(cx, timers, connections, id, head);
             }
@@ -669,6 +675,9 @@ impl Queues {
         self.enforce_limits(cx, timers, id);
         let remaining = self.get(id).map_or(0, |queue| queue.len() as u64);
 
+        if !pull.no_ack {
+            self.tell_node_of_key(cx, conn);
+        }
         // No prefetch window limits a pull, so one that needs an acknowledgement has an empty list.
         let windows = if pull.no_ack { None } else { Some(Arc::default()) };
         // A pull has no consumer. The number 0 is a placeholder, and `matched` is emptied below.

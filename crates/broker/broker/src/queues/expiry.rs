@@ -88,6 +88,11 @@ impl Queues {
         timers: &mut Timers<impl From<QueueTimer>>,
         id: QueueId,
     ) {
+        // The messages that clients still hold are exempt from the limits, and are not known yet.
+        if self.postpone(id) {
+            return;
+        }
+
         let progress = self.expire_in_queue(cx, timers, id);
         while let Some(queue) = self.get_mut(id)
             && queue.must_drop_head()
@@ -211,6 +216,6 @@ impl Queues {
             && queue.declaration.options().dead_letter.is_some()
             && queue.backlog.next_expiry().is_some_and(|at| at <= clock);
         let is_unused = queue.unused_deadline_ms().is_some_and(|deadline| deadline <= clock);
-        Some(is_unused && !is_expiring)
+        Some(is_unused && !is_expiring && !queue.awaits_clients)
     }
 }

@@ -4,10 +4,10 @@
 //! connection's exclusive queues, consumers and unacknowledged deliveries, so all rules of queues
 //! apply as if the client were connected. Its consumers have no credit, and so get no messages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use broker_api::{ConnId, DeliveryTag};
+use broker_api::{ConnId, Declare, DeliveryTag, QueueRequest};
 use hashbrown::HashMap;
 
 use super::carried::{CarriedMessage, CarriedQueues};
@@ -122,6 +122,7 @@ impl Queues {
             }
 
             let client = self.clients.entry(conn);
+            client.key = stored.key;
             for &(window, size) in &stored.windows {
                 client.windows.entry(window).or_default().size = size;
             }
@@ -156,6 +157,7 @@ impl Queues {
     pub(crate) fn reclaim(&mut self, key: u64, conn: ConnId) -> bool {
         debug_assert!(!self.has_client(conn), "a connection reclaims before it uses queues");
         let Some(placeholder) = self.placeholders.by_key.remove(&key) else { return false };
+        self.note_return();
         let client = self.clients.rename(placeholder, conn);
 
         for id in client.consumers.values().chain(client.revoked.keys()).chain(&client.exclusive) {
@@ -174,6 +176,33 @@ impl Queues {
     /// Returns `true` if any connection of the previous leader is still represented.
     pub(crate) fn has_placeholders(&self) -> bool {
         !self.placeholders.by_key.is_empty() || !self.placeholders.abandoned.is_empty()
+    }
+
+    /// Returns the placeholders whose exclusive use of a queue would make this request fail.
+    pub(crate) fn placeholders_blocking(&self, request: &QueueRequest) -> BTreeSet<ConnId> {
+        let mut blocking = BTreeSet::new();
+        if let QueueRequest::Declare(Declare::Queue(declaration)) = request
+            && declaration.exclusive
+            && let Some(id) = self.id(&declaration.name)
+        {
+            blocking.extend(self.map[&id].owner);
+        }
+        if let QueueRequest::Consume(consume) = request
+            && let Some(id) = self.id(&consume.queue)
+            && (consume.exclusive || self.map[&id].consumers.is_exclusive())
+        {
+            blocking.extend(self.members_of(id).into_iter().map(|(conn, _)| conn));
+        }
+
+        // If a connected client blocks the request too, it fails in any case.
+        let has_only_placeholders = blocking.iter().all(|conn| is_placeholder(*conn));
+        if has_only_placeholders { blocking } else { BTreeSet::new() }
+    }
+
+    /// Stops waiting for the connection of one placeholder. The caller must disconnect it.
+    pub(crate) fn give_up_placeholder(&mut self, conn: ConnId) {
+        self.placeholders.by_key.retain(|_, other| *other != conn);
+        self.placeholders.abandoned.retain(|other| *other != conn);
     }
 
     /// Stops waiting for the connections that have not returned, and returns their number.

@@ -523,6 +523,7 @@ impl<R: BrokerApi> Worker<R> {
             Notice::SessionTakenOver
             | Notice::ConsumerCancelled(_)
             | Notice::ShareSuspended
+            | Notice::TransientStored
             | Notice::Draining
             | Notice::Interest(_)
             | Notice::LinkReopened(_)

@@ -15,11 +15,14 @@ use std::time::Instant;
 use broker_api::{
     ClientLabel, ConnId, DeliveryTag, LoggedClient, Notice, Published, QueueRequest, Reply,
     Request, RequestError, RequestId, SessionClaim, SessionRequest, Settle, Settlement,
-    ShardRequest, WriteRequest,
+    ShardRequest,
 };
 
+use super::queue_client::QueueClient;
 use super::queues::{HeldRequest, HeldRequests, SentRequest, SentRequests};
-use super::requests::{Recovery, is_unconfirmed, is_urgent, needs_reply, outlives_connection};
+use super::requests::{
+    Recovery, doubt_refusal, is_unconfirmed, is_urgent, needs_reply, outlives_connection,
+};
 use super::saved::{Attachment, SavedState, SessionStorage};
 use super::tags::Tags;
 use crate::client::Client;
@@ -109,7 +112,7 @@ pub(super) enum Phase {
     SelectingTenant {
         is_sent: bool,
     },
-    /// The connection takes over the queue state that a handover has carried.
+    /// The connection takes over its queue state, which a handover has carried or this node has recorded.
     Reclaiming {
         is_sent: bool,
     },
@@ -157,6 +160,8 @@ pub(super) struct ResumableConnection {
     pub(super) session: Session,
     pub(super) saved: SavedState,
     pub(super) tags: Tags,
+    /// It replaces `tags` for a connection with [`broker_api::ShardRouting::is_queue_client`].
+    pub(super) queues: Option<Box<QueueClient>>,
     pub(super) sent: SentRequests,
     pub(super) held: HeldRequests,
 }
@@ -164,6 +169,7 @@ pub(super) struct ResumableConnection {
 impl ResumableConnection {
     pub(super) fn new(client: Client, generation: u64) -> Self {
         Self {
+            queues: client.routing.is_queue_client.then(Box::default),
             client,
             state: State::Active { generation },
             session: Session::Open(FlowControl::default()),
@@ -182,6 +188,7 @@ impl ResumableConnection {
             + self.sent.memory()
             + self.held.bytes()
             + self.tags.memory()
+            + self.queues.as_ref().map_or(0, |queues| queues.memory())
     }
 
     #[inline]
@@ -215,8 +222,8 @@ impl ResumableConnection {
             *read = self.id_at_brokers(*read);
         }
         self.saved.record_immediate_effect(&request);
-        if let Request::Write(WriteRequest::PublishAtomic(atomic)) = &request {
-            atomic.settlements.iter().for_each(|settle| self.tags.forget(&settle.tags));
+        if let Some(tags) = self.queues.as_mut().and_then(|queues| queues.prepare(&mut request)) {
+            return self.track_until_reply(id, Recovery::Commit(tags), request);
         }
 
         // A request whose reply neither the session nor this node needs is not tracked.
@@ -228,7 +235,10 @@ impl ResumableConnection {
         if let Request::Session(SessionRequest::Attach(attach)) = &mut request {
             attach.claim = Some(SessionClaim::New);
         }
-        let recovery = Recovery::of(&request, self.saved.has_session());
+        let recovery = match self.queues {
+            Some(_) => Recovery::of_queue_client(&request),
+            None => Recovery::of(&request, self.saved.has_session()),
+        };
         self.track_until_reply(id, recovery, request)
     }
 
@@ -259,9 +269,10 @@ impl ResumableConnection {
         self.held.iter().any(|held| broker::is_routed_write(&held.request))
     }
 
-    /// Returns `true` if a client waits for a held request.
+    /// Returns `true` if a client waits for a held request, or if queues wait for the client.
     pub(super) fn is_urgent(&self) -> bool {
-        self.held.iter().any(|held| is_urgent(held.id, &held.request))
+        self.queues.as_ref().is_some_and(|queues| queues.takes_messages())
+            || self.held.iter().any(|held| is_urgent(held.id, &held.request))
     }
 
     /// Returns `true` while the restored login has yet to be followed by the choice of its tenant.
@@ -269,16 +280,17 @@ impl ResumableConnection {
         self.saved.tenant.is_some() && matches!(self.state.phase(), Some(Phase::LoggingIn { .. }))
     }
 
-    /// Returns `true` if the protocol has state on this shard that only a handover keeps.
-    pub(super) fn needs_handover(&self) -> bool {
-        self.client.routing.needs_handover && !self.saved.has_other_home
+    /// Returns `true` if the connection can own queues and deliveries on this shard.
+    pub(super) fn is_queue_client_at_home(&self) -> bool {
+        self.queues.is_some() && !self.saved.has_other_home
     }
 
     /// Keeps a request of the session until the connection is restored.
     pub(super) fn hold(&mut self, id: Option<RequestId>, mut request: Request) {
         self.saved.forget_cancelled(&request);
         // The session can have made the request before it learned of the interruption.
-        if matches!(self.state, State::Waiting { .. }) && !self.tags.has_carried {
+        let has_lost_tags = !self.tags.has_carried && self.queues.is_none();
+        if matches!(self.state, State::Waiting { .. }) && has_lost_tags {
             remove_transient_tags(&mut request);
         }
         self.held.push_back(id, request);
@@ -316,14 +328,28 @@ impl ResumableConnection {
     pub(super) fn on_reply(
         &mut self,
         number: RequestId,
-        reply: Reply,
+        mut reply: Reply,
         output: &mut impl FnMut(Output),
     ) -> Result<(), Failure> {
         // Ignore the reply to a request that an interruption or a failure has already ended.
-        let Some(SentRequest { id, recovery, .. }) = self.sent.take(number) else { return Ok(()) };
+        let Some(sent) = self.sent.take(number) else { return Ok(()) };
+        let SentRequest { id, recovery, is_repeat, .. } = sent;
 
         match recovery {
-            Recovery::Repeat(request) => self.saved.record_effect(*request, &reply),
+            Recovery::Repeat(request) => {
+                if let Some(queues) = &mut self.queues {
+                    queues.on_reply(&mut reply);
+                    if is_repeat {
+                        doubt_refusal(&request, &mut reply);
+                    }
+                }
+                self.saved.record_effect(*request, &reply);
+            }
+            Recovery::Commit(tags) => {
+                if let (Some(queues), Reply::AtomicPublished(_)) = (&mut self.queues, &reply) {
+                    queues.on_committed(&tags);
+                }
+            }
             Recovery::Fail | Recovery::Close | Recovery::LastMessage => {}
             Recovery::Login(client) => self.saved.on_login(client, &reply),
             Recovery::Attach(attach) => self.saved.on_attached(*attach, &reply),
@@ -336,11 +362,12 @@ impl ResumableConnection {
                 }
                 self.enter(Phase::Reclaiming { is_sent: false });
             }
-            Recovery::Reclaim => {
-                // A closed connection only has to send its last requests.
-                if !matches!(reply, Reply::Done) && !self.is_closed() {
-                    return Err(("the leader no longer has its queues", Notice::BrokerClosed));
-                }
+            Recovery::Reclaim => return self.on_carried_state_reclaimed(&reply),
+            Recovery::ReclaimRecorded => {
+                let (Some(queues), Reply::Done) = (&mut self.queues, &reply) else {
+                    return Err(("the leader has refused its deliveries", Notice::BrokerClosed));
+                };
+                queues.needs_reclaim = false;
                 self.saved.carried_key = None;
                 self.enter(Phase::Attaching { is_sent: false });
             }
@@ -361,6 +388,24 @@ impl ResumableConnection {
         if let Some(id) = id {
             output(Output::Reply(id, reply));
         }
+        Ok(())
+    }
+
+    fn on_carried_state_reclaimed(&mut self, reply: &Reply) -> Result<(), Failure> {
+        self.saved.carried_key = None;
+        // A closed connection only has to send its last requests.
+        if matches!(reply, Reply::Done) || self.is_closed() {
+            self.enter(Phase::Attaching { is_sent: false });
+            return Ok(());
+        }
+
+        // The leader that got the state has failed too, or has waited for too long.
+        let Some(queues) = self.queues.as_mut().filter(|queues| !queues.uses_transient()) else {
+            return Err(("the leader no longer has its queues", Notice::BrokerClosed));
+        };
+        queues.on_failover();
+        self.tags.has_carried = false;
+        self.enter(Phase::Reclaiming { is_sent: false });
         Ok(())
     }
 
@@ -455,10 +500,11 @@ impl ResumableConnection {
         let has_clean_subscriptions = self.saved.session_storage()
             == Some(SessionStorage::UntilDisconnect)
             || self.saved.subscriptions().values().any(|saved| saved.has_acks);
+        let uses_transient = self.queues.as_ref().is_some_and(|queues| queues.uses_transient());
         let reason = if self.saved.is_challenged || self.sent.iter().any(is_handshake) {
             "its handshake was not complete"
-        } else if self.needs_handover() && !is_planned {
-            "its protocol continues only after a planned handover"
+        } else if uses_transient && !is_planned {
+            "it has declared, bound or consumed a queue or an exchange that is not durable"
         } else if self.sent.iter().any(|sent| matches!(sent.recovery, Recovery::Close)) {
             "a message in flight could be neither acknowledged nor repeated"
         } else if matches!(self.saved.attachment, Attachment::Unclaimed) {
@@ -489,6 +535,23 @@ impl ResumableConnection {
             is_planned && self.saved.session_storage() != Some(SessionStorage::Durable);
         if !self.tags.has_carried {
             self.saved.carried_key = None;
+        }
+        match &mut self.queues {
+            Some(_) if is_planned => {}
+            Some(queues) => queues.on_failover(),
+            None => self.interrupt_session_deliveries(),
+        }
+
+        // Before anything else, tell the next leader that this connection publishes directly.
+        if self.saved.publishes_directly {
+            self.held.push_front(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
+        }
+        Ok(())
+    }
+
+    /// Corrects the held settlements of a session for the next leader.
+    fn interrupt_session_deliveries(&mut self) {
+        if !self.tags.has_carried {
             // Transient messages are lost with the leader, and the next one reuses their tags.
             for held in self.held.iter_mut() {
                 remove_transient_tags(&mut held.request);
@@ -503,12 +566,6 @@ impl ResumableConnection {
             let settle = Settle { tags, outcome: Settlement::Ack };
             self.held.push_front(None, Request::Session(SessionRequest::Settle(settle)));
         }
-
-        // Before anything else, tell the next leader that this connection publishes directly.
-        if self.saved.publishes_directly {
-            self.held.push_front(None, Request::Shard(Box::new(ShardRequest::PublishDirectly)));
-        }
-        Ok(())
     }
 
     /// Puts the repeatable requests in flight in front of the held ones, in their order. Answers
@@ -584,12 +641,11 @@ impl ResumableConnection {
                     )
                 }
                 Phase::Reclaiming { is_sent: false } => {
-                    let Some(key) = self.saved.carried_key else {
+                    let Some((request, recovery)) = self.reclaim_request() else {
                         self.enter(Phase::Attaching { is_sent: false });
                         continue;
                     };
-                    let request = ShardRequest::Reclaim(key).into();
-                    (Some(request), Recovery::Reclaim, Phase::Reclaiming { is_sent: true })
+                    (Some(request.into()), recovery, Phase::Reclaiming { is_sent: true })
                 }
                 Phase::Attaching { is_sent: false } => {
                     let (request, recovery) = match &self.saved.attachment {
@@ -641,13 +697,25 @@ impl ResumableConnection {
         }
     }
 
+    /// Returns the request that takes over the connection's queue state, if it has any. The node's
+    /// record comes first, because a leader that has not confirmed it cannot have carried all of it.
+    fn reclaim_request(&self) -> Option<(ShardRequest, Recovery)> {
+        let subscriptions = self.saved.subscriptions();
+        match self.queues.as_ref().and_then(|queues| queues.to_reclaim(subscriptions)) {
+            Some(recorded) => {
+                Some((ShardRequest::ReclaimRecorded(recorded), Recovery::ReclaimRecorded))
+            }
+            None => Some((ShardRequest::Reclaim(self.saved.carried_key?), Recovery::Reclaim)),
+        }
+    }
+
     /// Sends the first held request, or makes the connection active if there is none.
     fn release(&mut self) -> Option<NumberedRequest> {
         // A closed connection stays in this phase until its last messages have their replies.
         if self.held.is_empty() && self.awaits_last_message() {
             return None;
         }
-        let Some(HeldRequest { id, request, .. }) = self.held.pop_front() else {
+        let Some(HeldRequest { id, request, is_repeat, .. }) = self.held.pop_front() else {
             self.state = State::Active { generation: self.state.generation()? };
             return None;
         };
@@ -655,23 +723,41 @@ impl ResumableConnection {
         // Ask for a reply to an unconfirmed message of a closed connection, so that the node can
         // report its loss. Its queue can have ended with the connection or the previous leader.
         let routing = &self.client.routing;
-        if self.is_closed() && routing.needs_handover && is_unconfirmed(&request, routing) {
+        if self.is_closed() && routing.is_queue_client && is_unconfirmed(&request, routing) {
             return Some(self.track_until_reply(None, Recovery::LastMessage, request));
         }
-        Some(self.send(id, request))
+        let (number, request) = self.send(id, request);
+        if is_repeat && number.is_some() {
+            self.sent.mark_repeat();
+        }
+        Some((number, request))
     }
 
     /// Returns `true` if held messages need [`Recovery::LastMessage`].
     pub(super) fn holds_last_messages(&self) -> bool {
         let routing = &self.client.routing;
-        routing.needs_handover
+        routing.is_queue_client
             && self.held.iter().any(|held| is_unconfirmed(&held.request, routing))
     }
 
-    /// Takes the held settlements.
+    /// Takes the held settlements of a closed connection, ready for sending.
     pub(super) fn take_settlements(&mut self) -> Vec<Request> {
-        self.held
-            .take_if(|held| matches!(held.request, Request::Session(SessionRequest::Settle(_))))
+        self.take_held(|held| matches!(held.request, Request::Session(SessionRequest::Settle(_))))
+    }
+
+    /// Takes all held requests of a closed connection, ready for sending.
+    pub(super) fn take_last_requests(&mut self) -> Vec<Request> {
+        self.take_held(|_| true)
+    }
+
+    fn take_held(&mut self, is_taken: impl FnMut(&HeldRequest) -> bool) -> Vec<Request> {
+        let mut requests = self.held.take_if(is_taken);
+        if let Some(queues) = &mut self.queues {
+            for request in &mut requests {
+                queues.prepare(request);
+            }
+        }
+        requests
     }
 
     /// Returns the number of messages of a closed connection that wait for their replies.
@@ -725,10 +811,6 @@ impl ResumableConnection {
 fn remove_transient_tags(request: &mut Request) {
     if let Request::Session(SessionRequest::Settle(settle)) = request {
         settle.tags.retain(|tag| tag.is_stable());
-    } else if let Request::Write(WriteRequest::PublishAtomic(atomic)) = request {
-        for settle in &mut atomic.settlements {
-            settle.tags.retain(|tag| tag.is_stable());
-        }
     }
 }
 

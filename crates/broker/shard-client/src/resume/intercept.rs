@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use broker::ConnectionSink;
 use broker_api::{
-    ConnId, CreditChange, Delivery, LoggedClient, Notice, QueueRequest, Reply, RequestId,
-    SessionRequest, Settle, Settlement, ShardId, ShardNotice, ShardRequest,
+    ConnId, Delivery, LoggedClient, Notice, Reply, RequestId, SessionRequest, Settle, Settlement,
+    ShardId, ShardNotice, ShardRequest,
 };
 use security::RateLimit;
 
@@ -76,11 +76,16 @@ impl ConnectionSink for InterceptingSink<'_> {
         };
 
         // There is no action for a connection that is not resumable.
-        let action = self
-            .resumption
-            .update(conn, |connection| connection.tags.on_delivery(tag, &mut delivery));
+        let action = self.resumption.update(conn, |connection| match &mut connection.queues {
+            Some(queues) => {
+                let consumer = delivery.matched.as_slice().first().copied();
+                delivery.tag = Some(queues.on_delivery(tag, consumer));
+                DeliveryAction::Deliver
+            }
+            None => connection.tags.on_delivery(tag, &mut delivery),
+        });
         match action {
-            Some(DeliveryAction::Deliver) | None => return self.worker.deliver(conn, delivery),
+            Some(DeliveryAction::Deliver) | None => self.worker.deliver(conn, delivery),
             Some(DeliveryAction::Drop) => {}
             Some(DeliveryAction::Acknowledge) => {
                 let settle = Settle { tags: vec![tag], outcome: Settlement::Ack };
@@ -88,15 +93,6 @@ impl ConnectionSink for InterceptingSink<'_> {
                     .corrections
                     .push_back((conn, SessionRequest::Settle(settle).into()));
             }
-        }
-
-        // The session does not see this delivery, so give the consumer back the credit that it
-        // used. A consumer with credit always gets a delivery count, and the broker ignores the
-        // refund for one without credit.
-        let may_have_used_credit = delivery.deliveries.is_some();
-        if may_have_used_credit && let &[number] = delivery.matched.as_slice() {
-            let refund = QueueRequest::Credit { number, change: CreditChange::Add(1) };
-            self.resumption.corrections.push_back((conn, refund.into()));
         }
     }
 
@@ -126,8 +122,19 @@ impl ConnectionSink for InterceptingSink<'_> {
             self.resumption.update(conn, |connection| connection.held.push_front(None, request));
             return;
         }
+        if let Notice::Shard(inner) = &notice
+            && let ShardNotice::Queue(inner) = &**inner
+        {
+            self.resumption.update(conn, |connection| {
+                connection.queues.iter_mut().for_each(|queues| queues.on_notice(inner));
+            });
+            return;
+        }
         if let Notice::ConsumerCancelled(number) = notice {
-            self.resumption.update(conn, |connection| connection.saved.remove_subscription(number));
+            self.resumption.update(conn, |connection| {
+                connection.saved.remove_subscription(number);
+                connection.queues.iter_mut().for_each(|queues| queues.forget_consumer(number));
+            });
         }
 
         if let Notice::Shard(inner) = &notice

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use broker_api::{Request, RequestId};
 
-use super::requests::{Recovery, is_answered_promptly, request_memory};
+use super::requests::{Recovery, request_memory};
 
 /// The capacity that an empty queue keeps.
 const IDLE_CAPACITY: usize = 16;
@@ -19,6 +19,8 @@ pub(super) struct SentRequest {
     pub(super) recovery: Recovery,
     /// A handover waits for the reply.
     pub(super) is_prompt: bool,
+    /// An earlier leader may have executed the request.
+    pub(super) is_repeat: bool,
     bytes: usize,
 }
 
@@ -58,9 +60,15 @@ impl SentRequests {
         self.bytes += bytes;
         self.last_number += 1;
         let number = self.last_number;
-        let is_prompt = is_answered_promptly(request);
-        self.requests.push_back(SentRequest { number, id, recovery, is_prompt, bytes });
+        let is_prompt = request.is_answered_promptly();
+        let is_repeat = false;
+        self.requests.push_back(SentRequest { number, id, recovery, is_prompt, is_repeat, bytes });
         RequestId(number)
+    }
+
+    /// Records that the latest request repeats one to an earlier leader.
+    pub(super) fn mark_repeat(&mut self) {
+        self.requests.back_mut().expect("the request has just been added").is_repeat = true;
     }
 
     /// Takes the request that the brokers know by this id.

@@ -1,9 +1,10 @@
 //! Decides what happens to a request that is in flight when its leader goes away.
 
 use broker_api::{
-    AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, CreditChange,
-    DetachSession, Publish, QueueRequest, ReadRequest, Request, RequestId, ServiceRequest,
-    SessionRequest, ShardRequest, ShardRouting, StreamRequest, WriteRequest,
+    AccessRequest, AckLevel, ApiCall, AttachSession, ConsumerOperation, DeliveryTag, DetachSession,
+    Publish, Published, QueueRequest, ReadRequest, Reply, Request, RequestError, RequestId,
+    ServiceRequest, SessionRequest, ShardRequest, ShardRouting, StreamRequest, Unroutable,
+    WriteRequest,
 };
 use bytes::Bytes;
 use model::record::DeliveryGuarantee;
@@ -22,6 +23,8 @@ pub(super) enum Recovery {
     Login(Bytes),
     /// Like `Close`. Contains the request that restores the session.
     Attach(Box<AttachSession>),
+    /// Like `Fail`, for the commit of a transaction. Contains the session's tags of its deliveries.
+    Commit(Vec<DeliveryTag>),
     /// A message of a closed connection, whose loss only the node can report.
     LastMessage,
     /// The node's own request that restores the login.
@@ -30,6 +33,8 @@ pub(super) enum Recovery {
     RestoreTenant,
     /// The node's own request that reclaims the queue state which a handover has carried.
     Reclaim,
+    /// The node's own request that reclaims the queue state which it has recorded.
+    ReclaimRecorded,
     /// The node's own request that restores the session.
     RestoreSession,
     /// The node's own request that opens the leaf link again.
@@ -106,9 +111,65 @@ impl Recovery {
         }
     }
 
+    /// Like [`Self::of`], for a connection with [`ShardRouting::is_queue_client`]. Its client can
+    /// neither be told of an unknown outcome nor repeat a request by itself, so the node repeats
+    /// even those that can then take effect twice.
+    #[inline]
+    pub(super) fn of_queue_client(request: &Request) -> Self {
+        let repeat = |request| Self::Repeat(Box::new(request));
+        if let Request::Publish(publish) = request {
+            return repeat(Request::Publish(publish.clone()));
+        }
+
+        // Credit and the position of a browser mean nothing to the next leader. A settlement that
+        // awaits a reply has no tags, and only asks whether the earlier requests have been executed.
+        let is_repeated = if let Request::Queue(queue_request) = request {
+            !matches!(queue_request, QueueRequest::Credit { .. } | QueueRequest::Browse(_))
+        } else {
+            matches!(request, Request::Session(SessionRequest::Settle(_)))
+        };
+        let has_session = false;
+        if is_repeated {
+            copy(request).map_or(Self::Close, repeat)
+        } else {
+            Self::of(request, has_session)
+        }
+    }
+
     /// Returns the approximate memory in bytes.
     pub(super) fn memory(&self) -> usize {
-        if let Self::Repeat(request) = self { request_memory(request) } else { 0 }
+        if let Self::Repeat(request) = self {
+            request_memory(request)
+        } else if let Self::Commit(tags) = self {
+            size_of_val(&tags[..])
+        } else {
+            0
+        }
+    }
+}
+
+/// Replaces the refusal of a repeated publish by an unknown outcome, if the publisher would be told
+/// and the first attempt can have succeeded. It can have found room, a route or a permission.
+pub(super) fn doubt_refusal(repeated: &Request, reply: &mut Reply) {
+    let Request::Publish(publish) = repeated else { return };
+    let is_returned = publish.unroutable == Unroutable::Returned;
+    let is_doubtful = if let Reply::Error(error) = reply {
+        let depends_on_state = matches!(
+            error,
+            RequestError::Limit(_)
+                | RequestError::ResourceExhausted
+                | RequestError::StorageUnavailable
+                | RequestError::ShardUnavailable
+                | RequestError::NotFound
+                | RequestError::Unmatched
+                | RequestError::PermissionDenied
+        );
+        depends_on_state && (publish.report_queue_drops || is_returned)
+    } else {
+        is_returned && matches!(reply, Reply::Published(Published { matched: 0, queues: 0 }))
+    };
+    if is_doubtful {
+        *reply = Reply::Error(RequestError::UnknownOutcome);
     }
 }
 
@@ -150,27 +211,6 @@ fn can_repeat_operation(operation: &ConsumerOperation) -> bool {
     )
 }
 
-/// Returns `true` if a handover waits for the reply to a request. The others can wait for new
-/// messages or for other clients.
-#[inline]
-pub(super) fn is_answered_promptly(request: &Request) -> bool {
-    match request {
-        Request::Queue(QueueRequest::Credit { change: CreditChange::Drain, .. }) => false,
-        Request::Publish(_)
-        | Request::Write(_)
-        | Request::Stream(_)
-        | Request::Session(_)
-        | Request::Queue(_)
-        | Request::Access(_) => true,
-        Request::Consumer(command) => !matches!(
-            command.operation,
-            ConsumerOperation::Acquire(_) | ConsumerOperation::AwaitAvailable(_)
-        ),
-        Request::Shard(request) => matches!(**request, ShardRequest::Reclaim(_)),
-        Request::Read(_) | Request::Service(_) => false,
-    }
-}
-
 /// Returns `true` if a client waits for the reply to a request, or for its message.
 pub(super) fn is_urgent(id: Option<RequestId>, request: &Request) -> bool {
     id.is_some() || is_unacknowledged(request)
@@ -199,7 +239,7 @@ pub(crate) fn is_unacknowledged(request: &Request) -> bool {
 /// waits for the reply, but its client does not.
 pub(super) fn is_unconfirmed(request: &Request, routing: &ShardRouting) -> bool {
     is_unacknowledged(request)
-        || (routing.needs_handover
+        || (routing.is_queue_client
             && matches!(request, Request::Publish(publish) if publish.block_when_full))
 }
 

@@ -105,13 +105,6 @@ impl Tags {
         }
     }
 
-    /// Forgets the deliveries that a transaction is about to settle. It is never repeated.
-    pub(super) fn forget(&mut self, tags: &[DeliveryTag]) {
-        for tag in tags {
-            self.states.remove(tag);
-        }
-    }
-
     /// Returns `true` if the next leader knows that the connection has this delivery.
     pub(super) fn is_carried(&self, tag: &DeliveryTag) -> bool {
         let is_from_log = self.received_below.contains_key(&tag.source);

@@ -147,7 +147,7 @@ impl Connection {
             publishes_directly: true,
             receives_consumer_output: true,
             works_without_home: false,
-            needs_handover: false,
+            is_queue_client: false,
         };
         let client = Client { routing, protocol: Client::INTERNAL, ..Client::new(address, 0) };
         Self {

@@ -269,6 +269,7 @@ impl ShardRouter {
             | Notice::Draining
             | Notice::Throttled(_)
             | Notice::PublishDenied(_)
+            | Notice::TransientStored
             | Notice::Kicked
             | Notice::SlowReceiver
             | Notice::Interest(_)
@@ -303,7 +304,7 @@ impl ShardRouter {
             ShardNotice::Direct(notice) => self.on_direct_notice(cx, conn, notice),
             ShardNotice::PartitionMoved => self.on_partition_moved(cx, conn),
             // The gateway takes these notices, unless the connection ends with its leader anyway.
-            ShardNotice::Carried(_) | ShardNotice::UnsentRetained(_) => {}
+            ShardNotice::Carried(_) | ShardNotice::UnsentRetained(_) | ShardNotice::Queue(_) => {}
             // These concern only the router's own connections: shard channels and watchers.
             ShardNotice::Pipe(_) | ShardNotice::Placement { .. } => {}
         }

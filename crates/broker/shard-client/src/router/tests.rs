@@ -61,7 +61,7 @@ impl Fixture {
             publishes_directly: true,
             receives_consumer_output: true,
             works_without_home: true,
-            needs_handover: false,
+            is_queue_client: false,
         };
         let client = Client { routing, ..Client::new(([10, 0, 0, 1], 5).into(), 1) };
         assert!(this.router.connect_resumable(now, conn, client));

@@ -11,20 +11,20 @@ use crate::HandoverStep::{Finish, HoldRequests};
 
 impl Cluster {
     /// Completes a handover. The broker node has yet to reach the next leader.
-    fn replace_leader(&mut self) {
+    pub(super) fn replace_leader(&mut self) {
         assert_eq!(self.hand_over(HoldRequests), Some(HoldRequests));
         assert_eq!(self.hand_over(Finish), Some(Finish));
         self.lose_leader();
         self.elect();
     }
 
-    fn call(&mut self, conn: ConnId, request: impl Into<Request>) {
+    pub(super) fn call(&mut self, conn: ConnId, request: impl Into<Request>) {
         self.broker.request(self.now, conn, Some(1), request.into());
         self.run();
     }
 
     /// Sends a request of a new client of the leader, without running the broker node.
-    fn call_leader(&mut self, request: impl Into<Request>) -> Reply {
+    pub(super) fn call_leader(&mut self, request: impl Into<Request>) -> Reply {
         let was_connected = std::mem::replace(&mut self.is_connected, false);
         let conn = self.leader.connect(self.now, 1);
         self.leader.request(self.now, conn, Some(1), request.into());
@@ -36,7 +36,12 @@ impl Cluster {
         reply
     }
 
-    fn enqueue(&mut self, queue: &'static str, size: usize, guarantee: DeliveryGuarantee) {
+    pub(super) fn enqueue(
+        &mut self,
+        queue: &'static str,
+        size: usize,
+        guarantee: DeliveryGuarantee,
+    ) {
         let mut publish = Publish { to: Address::Queue(queue.into()), ..message("a", size) };
         publish.record.guarantee = guarantee;
         self.call_leader(Request::Publish(publish));
@@ -47,23 +52,19 @@ impl Cluster {
         !matches!(reply, Reply::Error(broker_api::RequestError::NotFound))
     }
 
-    /// Connects an AMQP client that declares a queue, and consumes one message at a time.
-    fn consumer_of(&mut self, queue: QueueDeclaration) -> ConnId {
+    /// Connects an AMQP client.
+    pub(super) fn queue_client(&mut self) -> ConnId {
         let conn = self.broker.worker.new_id();
         let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
-        client.routing.needs_handover = true;
+        client.routing.is_queue_client = true;
         assert!(self.broker.gateway.connect_resumable(self.now, conn, client));
+        conn
+    }
 
-        let consume = Consume {
-            number: 1,
-            queue: queue.name.clone(),
-            no_ack: false,
-            exclusive: false,
-            priority: 0,
-            prefetch_ids: vec![1],
-            needs_credit: false,
-            selector: None,
-        };
+    /// Connects an AMQP client that declares a queue, and consumes one message at a time.
+    pub(super) fn consumer_of(&mut self, queue: QueueDeclaration) -> ConnId {
+        let conn = self.queue_client();
+        let consume = consume(queue.name.clone());
         self.call(conn, QueueRequest::Declare(Declare::Queue(queue)));
         self.call(conn, QueueRequest::SetPrefetch { prefetch_id: 1, size: 1 });
         self.call(conn, QueueRequest::Consume(consume));
@@ -84,7 +85,7 @@ impl Cluster {
         conn
     }
 
-    fn settle_latest(&mut self, conn: ConnId, outcome: Settlement) {
+    pub(super) fn settle_latest(&mut self, conn: ConnId, outcome: Settlement) {
         let tags: Vec<DeliveryTag> =
             vec![self.broker.worker.deliveries().last().unwrap().tag.unwrap()];
         self.broker.request(
@@ -96,14 +97,28 @@ impl Cluster {
         self.advance(100);
     }
 
-    fn closed_clients(&self) -> Vec<ConnId> {
+    pub(super) fn closed_clients(&self) -> Vec<ConnId> {
         let output = self.broker.worker.output.iter();
         let closed = output.filter(|(_, it)| matches!(it, Output::Notice(Notice::BrokerClosed)));
         closed.map(|(conn, _)| *conn).collect()
     }
 }
 
-fn exclusive(name: &'static str) -> QueueDeclaration {
+/// Returns the consumer 1, which the prefetch limit 1 covers.
+pub(super) fn consume(queue: impl Into<Bytes>) -> Consume {
+    Consume {
+        number: 1,
+        queue: queue.into(),
+        no_ack: false,
+        exclusive: false,
+        priority: 0,
+        prefetch_ids: vec![1],
+        needs_credit: false,
+        selector: None,
+    }
+}
+
+pub(super) fn exclusive(name: &'static str) -> QueueDeclaration {
     QueueDeclaration { name: name.into(), exclusive: true, ..QueueDeclaration::default() }
 }
 
@@ -129,12 +144,44 @@ fn clean_session_gets_the_messages_that_precede_its_return_and_ends_in_a_crash()
 }
 
 #[test]
+fn failover_publishes_no_will_of_a_client_that_returns_with_a_new_session() {
+    let mut cluster = Cluster::new();
+    let attach = || {
+        let will = Some(Box::new(Will { delay_ms: 0, publish: message("a", 1) }));
+        let name = "client".into();
+        let expiry = Expiry::After(0);
+        SessionRequest::Attach(AttachSession {
+            name,
+            clean: true,
+            expiry,
+            window: 9,
+            will,
+            claim: None,
+        })
+    };
+    let conn = cluster.resumable();
+    cluster.call(conn, attach());
+    let Request::Session(SessionRequest::Subscribe(live)) = subscribe() else { unreachable!() };
+    cluster.call(conn, SessionRequest::Subscribe(Subscribe { manual_ack: true, ..live }));
+
+    cluster.lose_leader();
+    assert_eq!(cluster.closed_clients(), [conn]);
+    cluster.broker.gateway.disconnect(cluster.now, conn, &mut cluster.broker.worker);
+    cluster.elect();
+    cluster.local_subscriber();
+    let returned = cluster.resumable();
+    cluster.call(returned, attach());
+    cluster.advance(2_000);
+    assert!(cluster.leader.worker.deliveries().is_empty());
+}
+
+#[test]
 fn queue_keeps_its_order_and_its_unacknowledged_message_through_two_handovers() {
     let plain = QueueDeclaration { name: "q".into(), ..QueueDeclaration::default() };
     let auto_delete = QueueDeclaration { auto_delete: true, ..plain.clone() };
     let durable = QueueDeclaration { durable: true, ..plain.clone() };
     for queue in [exclusive("q"), plain, auto_delete, durable] {
-        let mut cluster = Cluster::new();
+        let mut cluster = Cluster::of_home();
         let conn = cluster.consumer_of(queue);
         for (size, guarantee) in (1..).zip([AtMostOnce, AtLeastOnce, AtMostOnce, AtLeastOnce]) {
             cluster.enqueue("q", size, guarantee);
@@ -154,7 +201,7 @@ fn queue_keeps_its_order_and_its_unacknowledged_message_through_two_handovers() 
 
 #[test]
 fn owner_that_misses_a_whole_leader_finds_its_queue_on_the_next_one() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::of_home();
     cluster.consumer_of(exclusive("q"));
     cluster.replace_leader();
 
@@ -170,7 +217,7 @@ fn owner_that_misses_a_whole_leader_finds_its_queue_on_the_next_one() {
 
 #[test]
 fn crash_after_a_handover_restores_nothing_transient() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::of_home();
     let conn = cluster.consumer_of(exclusive("q"));
     cluster.replace_leader();
     assert!(cluster.has_queue("q"));
@@ -184,7 +231,7 @@ fn crash_after_a_handover_restores_nothing_transient() {
 
 #[test]
 fn queue_is_deleted_if_the_handover_fails_for_its_owner() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::of_home();
     let conn = cluster.consumer_of(exclusive("q"));
     cluster.hand_over(HoldRequests);
     cluster.store_state();
@@ -200,7 +247,7 @@ fn queue_is_deleted_if_the_handover_fails_for_its_owner() {
 
 #[test]
 fn queue_is_deleted_at_once_if_its_owner_closes_during_a_slow_handover() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::of_home();
     let conn = cluster.consumer_of(exclusive("q"));
     cluster.hand_over(HoldRequests);
     cluster.broker.gateway.disconnect(cluster.now, conn, &mut cluster.broker.worker);
@@ -215,7 +262,7 @@ fn queue_is_deleted_at_once_if_its_owner_closes_during_a_slow_handover() {
 
 #[test]
 fn only_the_owner_of_the_largest_backlog_is_closed_beyond_the_limit() {
-    let mut cluster = Cluster::new();
+    let mut cluster = Cluster::of_home();
     let large = cluster.consumer_of(exclusive("large"));
     cluster.consumer_of(exclusive("small"));
     (0..96).for_each(|_| cluster.enqueue("large", 1 << 20, AtMostOnce));

@@ -17,9 +17,7 @@ impl Cluster {
     pub(super) fn elect(&mut self) {
         let now = self.now;
         self.events = Arc::default();
-        let slot = KernelSlot::new(self.events.clone(), 1, broker_api::ShardId::META);
-        slot.open(self.engine.clone(), Vec::new(), Box::new(move || options(now))).unwrap();
-        self.leader = Node::new(&slot);
+        self.leader = Node::new(&open_kernel(&self.events, &self.engine, self.shard, now));
         self.leader.gateway.set_epoch(Some(2));
         self.leader.shard_conn = self.leader.gateway.accept(now, "broker");
         self.broker.shard_conn = self.broker.gateway.dial(now, "leader");
@@ -344,29 +342,9 @@ fn queue_message_without_an_acknowledgement_is_counted_when_its_shard_conn_ends(
     assert_eq!(leader.gateway.take_closed()[0].dropped_messages, 1);
 }
 
-#[test]
-fn connection_that_needs_a_handover_survives_only_a_complete_one() {
-    use HandoverStep::{Finish, HoldRequests};
-    for (steps, notice) in
-        [(&[HoldRequests][..], "BrokerClosed"), (&[HoldRequests, Finish][..], "Interrupted")]
-    {
-        let mut cluster = Cluster::new();
-        let conn = cluster.broker.worker.new_id();
-        let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
-        client.routing.needs_handover = true;
-        assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
-        steps.iter().for_each(|step| assert_eq!(cluster.hand_over(*step), Some(*step)));
-        cluster.lose_leader();
-        assert_eq!(cluster.broker.worker.take(), [notice]);
-    }
-}
-
-/// Returns a connection that needs a handover, after the last step of one.
+/// Returns a queue client, after the last step of a handover.
 fn handed_over(cluster: &mut Cluster) -> ConnId {
-    let conn = cluster.broker.worker.new_id();
-    let mut client = Client::new(([10, 0, 0, 1], 5).into(), 1);
-    client.routing.needs_handover = true;
-    assert!(cluster.broker.gateway.connect_resumable(cluster.now, conn, client));
+    let conn = cluster.queue_client();
     cluster.hand_over(HandoverStep::HoldRequests);
     cluster.hand_over(HandoverStep::Finish);
     conn
@@ -420,42 +398,4 @@ fn delivery_whose_acknowledgement_a_failed_leader_has_lost_is_marked() {
     cluster.advance(1_000);
     let flags = Vec::from_iter(cluster.broker.worker.deliveries().iter().map(|it| it.redelivered));
     assert_eq!((cluster.delivered_sizes(), flags), (vec![3, 5], vec![true, false]));
-}
-
-#[test]
-fn redelivery_that_the_session_does_not_get_uses_no_credit() {
-    use broker_api::{Consume, CreditChange, Declare, QueueDeclaration, QueueRequest};
-    let mut cluster = Cluster::new();
-    let conn = cluster.resumable();
-    let queue = QueueDeclaration { name: "q".into(), durable: true, ..Default::default() };
-    let consume = Consume {
-        number: 1,
-        queue: "q".into(),
-        no_ack: false,
-        exclusive: false,
-        priority: 0,
-        prefetch_ids: Vec::new(),
-        needs_credit: true,
-        selector: None,
-    };
-    let grant = || QueueRequest::Credit { number: 1, change: CreditChange::Add(1) };
-    let setup =
-        [QueueRequest::Declare(Declare::Queue(queue)), QueueRequest::Consume(consume), grant()];
-    let publishes = (3..6).map(|size| {
-        let mut publish = message("a", size);
-        publish.to = Address::Queue("q".into());
-        publish.record.guarantee = DeliveryGuarantee::AtLeastOnce;
-        Request::Publish(publish)
-    });
-    for request in setup.into_iter().map(Request::Queue).chain(publishes) {
-        cluster.broker.request(cluster.now, conn, Some(1), request);
-        cluster.run();
-    }
-    cluster.lose_leader();
-    cluster.elect();
-    cluster.advance(1_000);
-    assert_eq!(cluster.delivered_sizes(), [3]);
-    cluster.broker.request(cluster.now, conn, None, grant().into());
-    cluster.run();
-    assert_eq!(cluster.delivered_sizes(), [3, 4]);
 }

@@ -1,10 +1,13 @@
 //! Collects a tenant's transient state for a planned handover, and returns it to its connections on
-//! the next leader (ADR 118).
+//! the next leader (ADR 118). After a failover, their nodes report that state instead (ADR 169).
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use broker_api::{BindTarget, Binding, ConnId, Reply, RequestError, UnsentRetained};
+use broker_api::{
+    BindTarget, Binding, ConnId, QueueRequest, RecordedQueues, Reply, RequestError, Settle,
+    Settlement, UnsentRetained,
+};
 use storage::Op;
 
 use crate::broker::handle::TenantHandle;
@@ -14,6 +17,7 @@ use crate::context::Context;
 use crate::context::ids::QueueId;
 use crate::context::sink::ReplyTo;
 use crate::context::tables::OpenError;
+use crate::event::TimerEvent;
 use crate::handover::{HandoverMark, TransientRows};
 use crate::queues::QueueTimer;
 use crate::queues::carried::QueueSnapshot;
@@ -22,8 +26,13 @@ use crate::retained::delivery::RetainedDelivery;
 
 /// The shortest time for which placeholders wait. The nodes of their clients wait as long for a leader.
 const PLACEHOLDER_GRACE: Duration = Duration::from_secs(15);
-/// The interval at which placeholders are checked.
+/// The time in which all nodes reach a new leader. Requests that compete with their connections wait
+/// at least this long, and for as long as connections return, up to [`PLACEHOLDER_GRACE`].
+const CLIENT_WAIT: Duration = Duration::from_secs(1);
+/// The interval at which the end of both waits is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval at which a request that waits is tried again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The transient state of one tenant at a handover.
 #[derive(Debug)]
@@ -35,14 +44,15 @@ pub(crate) struct TenantSnapshot {
     /// The rows of each shared consumer that is only in memory.
     pub(crate) consumers: Vec<Vec<Op>>,
     pub(crate) unsent_retained: Vec<(ConnId, UnsentRetained)>,
-    has_sessions: bool,
+    has_queues: bool,
 }
 
 impl TenantSnapshot {
-    /// Returns `true` if the next leader must learn of the handover. Sessions alone need that too,
-    /// because it then spares their wills.
+    /// Returns `true` if the next leader must learn of the handover. Queues without clients need that
+    /// too, because they would otherwise wait for clients to return.
     pub(crate) fn needs_mark(&self) -> bool {
-        self.has_sessions || !self.queues.is_empty() || !self.rows.catalog.is_empty()
+        let has_rows = !self.queues.is_empty() || !self.rows.catalog.is_empty();
+        !self.clean_sessions.is_empty() || self.has_queues || has_rows
     }
 
     /// Returns the size of the rows of the consumers.
@@ -79,7 +89,7 @@ impl TenantState {
             clean_sessions,
             consumers: self.consumers.unstored_rows(),
             unsent_retained: self.retained.unsent(),
-            has_sessions: self.sessions.len() > 0,
+            has_queues: self.queues.len() > 0,
         }
     }
 
@@ -107,9 +117,26 @@ impl TenantState {
         Ok(())
     }
 
-    /// Disconnects the placeholders whose connections will not return, and sets the timer for the
-    /// others. `since` is the time of the first call, which follows the opening of all tenants.
-    pub(crate) fn check_placeholders(&mut self, cx: &mut RequestContext<'_>, since: Instant) {
+    /// Ends the waits for the connections of the previous leader when they are over, and sets the
+    /// timer otherwise. `since` is the time of the first call, which follows the opening of all tenants.
+    pub(crate) fn check_client_wait(&mut self, cx: &mut RequestContext<'_>, since: Instant) {
+        let now = cx.now.instant;
+        let is_advancing = self.queues.take_has_returned() && now < since + PLACEHOLDER_GRACE;
+        if now >= since + CLIENT_WAIT && !is_advancing {
+            for id in self.queues.end_client_wait() {
+                self.queue_handler().on_consumer_left(cx, id);
+                self.queues.schedule_dispatch(cx, id);
+            }
+        }
+
+        self.check_placeholders(cx, since);
+        if self.queues.has_placeholders() || self.queues.is_waiting_for_clients() {
+            self.timers.schedule(cx, now + CHECK_INTERVAL, QueueTimer::ClientWait(Some(since)));
+        }
+    }
+
+    /// Disconnects the placeholders whose connections will not return.
+    fn check_placeholders(&mut self, cx: &mut RequestContext<'_>, since: Instant) {
         let now = cx.now.instant;
         let restore = &cx.shared.shards.shard_channels.restore;
         if now >= since + PLACEHOLDER_GRACE && !restore.is_advancing(now) {
@@ -127,12 +154,82 @@ impl TenantState {
         while cx.work.spend(RESOURCE_STEPS)
             && let Some(conn) = self.queues.take_abandoned()
         {
-            self.queue_handler().remove_consumers(cx, conn);
-            self.queues.remove_connection(conn);
+            self.disconnect_placeholder(cx, conn);
         }
-        if self.queues.has_placeholders() {
-            self.timers.schedule(cx, now + CHECK_INTERVAL, QueueTimer::Placeholders(Some(since)));
+    }
+
+    fn disconnect_placeholder(&mut self, cx: &mut RequestContext<'_>, conn: ConnId) {
+        self.queue_handler().remove_consumers(cx, conn);
+        self.queues.remove_connection(conn);
+    }
+
+    /// Returns an authorized request if it can be executed now. One that competes with the
+    /// connections of the previous leader waits until they have had the time to return.
+    pub(crate) fn yield_to_returning_clients(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        request: QueueRequest,
+    ) -> Option<QueueRequest> {
+        let is_waiting = self.queues.is_waiting_for_clients();
+        if !is_waiting && !self.queues.has_placeholders() {
+            return Some(request);
         }
+
+        let placeholders = self.queues.placeholders_blocking(&request);
+        let must_wait =
+            !placeholders.is_empty() || self.takes_from_awaiting_queue(reply_to, &request);
+        if is_waiting && must_wait {
+            // Register the connection, so that the timer can tell whether it has closed meanwhile.
+            self.connections.register(reply_to.conn);
+            let timer = TimerEvent::QueueRequest(Box::new((reply_to, request)));
+            self.timers.schedule(cx, cx.now.instant + RETRY_INTERVAL, timer);
+            return None;
+        }
+
+        // The request most likely comes from the placeholder's own client, on a new connection.
+        for placeholder in placeholders {
+            tracing::warn!(
+                tenant = cx.shared.tenant.api_name(),
+                "a connection has not returned after the handover, and another one asks for its \
+                 exclusive queue or consumer; deleting its exclusive queues and requeuing its \
+                 deliveries"
+            );
+            self.queues.give_up_placeholder(placeholder);
+            self.disconnect_placeholder(cx, placeholder);
+        }
+        Some(request)
+    }
+
+    /// Returns `true` for a pull or a new consumer of a queue that awaits its clients.
+    fn takes_from_awaiting_queue(&self, reply_to: ReplyTo, request: &QueueRequest) -> bool {
+        if let QueueRequest::Consume(consume) = request {
+            let is_reclaimed = self.queues.has_consumer(reply_to.conn, consume.number);
+            !is_reclaimed && self.queues.awaits_clients(&consume.queue)
+        } else {
+            matches!(request, QueueRequest::Pull(pull) if self.queues.awaits_clients(&pull.queue))
+        }
+    }
+
+    /// Gives a connection the consumers and deliveries that its node has recorded.
+    fn reclaim_recorded(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        recorded: &RecordedQueues,
+    ) {
+        // The leader can have failed after it had stored a handover. The node may then have missed
+        // the last output, and the leader the last requests, so the node's record decides.
+        if self.queues.reclaim(recorded.key, conn) {
+            let (consumers, deliveries) = self.queues.unrecorded(conn, recorded);
+            self.queues.requeue_unrecorded(cx, &mut self.timers, conn, &deliveries);
+            for number in consumers {
+                self.queue_handler().cancel(cx, conn, number);
+            }
+        }
+
+        self.queues.reclaim_recorded(cx, conn, recorded);
+        self.connections.register(conn);
     }
 }
 
@@ -151,6 +248,27 @@ impl TenantHandle {
         // The permissions can have changed while no broker knew the client.
         self.reauthorize_connection(cx, conn);
         cx.reply(reply_to, Reply::Done);
+    }
+
+    /// Like [`Self::reclaim`], after a failover.
+    pub(crate) fn reclaim_recorded(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        reply_to: ReplyTo,
+        recorded: RecordedQueues,
+    ) {
+        let conn = reply_to.conn;
+        self.broker.lock().reclaim_recorded(cx, conn, &recorded);
+        cx.shared.shards.shard_channels.restore.advance(cx.now.instant);
+        self.reauthorize_connection(cx, conn);
+
+        // Repeat only the acknowledgements whose deliveries the connection has got back and kept.
+        let mut state = self.broker.lock();
+        let mut tags = recorded.acknowledged;
+        tags.retain(|tag| state.queues.has_delivery(conn, *tag));
+        state.delivery_handler().settle(cx, reply_to, Settle { tags, outcome: Settlement::Ack });
+        drop(state);
+        self.run_deferred(cx);
     }
 
     /// Delivers the retained messages that the previous leader had yet to send to a subscription.

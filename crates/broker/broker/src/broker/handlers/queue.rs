@@ -2,6 +2,7 @@
 
 pub(crate) mod apply_policies;
 pub(crate) mod dead_letter;
+pub(crate) mod requests;
 pub(crate) mod settle;
 pub(crate) mod stream_queue;
 pub(crate) mod topology;
@@ -85,12 +86,15 @@ impl QueueHandler<'_> {
         }
 
         let name = queue.declaration.name.clone();
+        let messages = queue.len();
         let is_abandoned_share = is_deleted_when_unused(&name) && !self.groups.has_durable(&name);
         if !is_abandoned_share && !queue.should_auto_delete() {
             self.queues.mark_used(cx, self.timers, id);
+        } else if self.queues.postpone(id) {
+            // Another consumer can still return after the failover.
         } else if cx.work.spend(RESOURCE_STEPS) {
             let reason = "the queue was deleted with its last consumer";
-            count_drops(cx, DropKind::QueueUnused, queue.len(), DropLocation::Queue(&name), reason);
+            count_drops(cx, DropKind::QueueUnused, messages, DropLocation::Queue(&name), reason);
             self.remove_queue(cx, &name);
         } else {
             // This iteration has used up its work, so a later one deletes the queue.
@@ -226,6 +230,8 @@ impl QueueHandler<'_> {
     ) -> (u64, Vec<Op>) {
         let Some(id) = self.queues.id(name) else { return (0, Vec::new()) };
 
+        let requester = cx.requester;
+        self.queues.tell_nodes_of_deletion(cx, id, requester);
         let mut ops = self.unbind_queue(cx, name);
         let mut changes = Vec::new();
         self.catalog.remove_queue(name, &mut changes);
@@ -382,7 +388,7 @@ impl TopologyHandler<'_> {
         if let Some(id) = self.queues.id(&declaration.name) {
             let reply = match self.queues.usable(conn, &declaration.name) {
                 Err(error) => Reply::Error(error),
-                Ok(_) => self.queues.redeclare(cx, self.timers, id, &declaration),
+                Ok(_) => self.queues.redeclare(cx, self.timers, conn, id, &declaration),
             };
             return cx.reply(reply_to, with_stream_length(self.catalog, cx, reply));
         }
@@ -452,6 +458,7 @@ impl TopologyHandler<'_> {
         if declaration.exclusive {
             self.connections.register(conn);
         }
+        self.queues.tell_node_of_use(cx, conn, id);
         let status = self.queues.get(id).expect("the queue was just created").status();
         let reply = with_stream_length(self.catalog, cx, Reply::Declared(Declared::Queue(status)));
         match is_stream {

@@ -177,6 +177,14 @@ impl TenantDispatcher {
                 self.in_tenant(now, tenant, sink, |handle, cx| handle.reclaim(cx, reply_to, key));
                 return;
             }
+            ShardRequest::ReclaimRecorded(recorded) => {
+                let tenant = self.tenant_of(conn);
+                let reply_to = ReplyTo { conn, request_id };
+                self.in_tenant(now, tenant, sink, |handle, cx| {
+                    handle.reclaim_recorded(cx, reply_to, recorded)
+                });
+                return;
+            }
             ShardRequest::Barrier => {
                 let reply_to = ReplyTo { conn, request_id };
                 self.with_connection(conn, |handle| handle.pass_barrier(now, reply_to, sink));

@@ -185,6 +185,9 @@ fn undecided_transaction_does_not_hang_after_a_failover_of_the_home() {
     relay.cluster.heal();
     relay.cluster.advance_seconds(1);
     assert_eq!(unstable(&relay), 0);
+
+    // The queue first awaits the clients of the failed leader.
+    relay.cluster.advance_seconds(2);
     assert!(relay.received().iter().all(Vec::is_empty));
 }
 

@@ -222,7 +222,7 @@ fn check_request(cx: &RequestContext<'_>, publishes: &[Publish]) -> Result<(), R
     }
 
     let is_plain = |publish: &Publish| {
-        !(publish.record.retain || publish.mandatory || publish.block_when_full)
+        !(publish.record.retain || publish.block_when_full)
             && publish.extras.session_state.is_none()
             && publish.extras.stream_write.is_none()
     };
@@ -276,6 +276,7 @@ impl TenantHandle {
             }
             cx.check_schema_steps()?;
             admit(cx, &mut publish)?;
+            let is_mandatory = std::mem::take(&mut publish.mandatory);
             if publish.extras.delay_ms > 0 {
                 self.check_delayed(cx, &publish)?;
                 delayed.push(publish);
@@ -290,7 +291,11 @@ impl TenantHandle {
                 return Ok(());
             };
             let queues = routed.targets.accepted.len();
-            if count_receivers(&routed.route, &routed.chained_routes, queues) == 0 {
+            let is_unmatched = count_receivers(&routed.route, &routed.chained_routes, queues) == 0;
+            if is_mandatory && found.map_or(is_unmatched, |found| self.is_any_gone(found)) {
+                return Err(RequestError::Unmatched);
+            }
+            if is_unmatched {
                 result.unmatched.push(index);
             }
             plan.count(&routed, unroutable);

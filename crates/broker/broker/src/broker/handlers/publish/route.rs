@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use broker_api::{
-    AckLevel, BoxedExtras, EXTRA_ADDRESSES_MAX, FoundQueue, Limit, Message, MessageEvent, Publish,
-    Reply, RequestError, Unroutable, detach_record, log_client,
+    AckLevel, BoxedExtras, EXTRA_ADDRESSES_MAX, FoundQueue, Limit, Message, MessageEvent, Notice,
+    Publish, Reply, RequestError, Unroutable, detach_record, log_client,
 };
 use bytes::Bytes;
 use model::log_throttle::LogThrottle;
@@ -190,6 +190,14 @@ impl TenantHandle {
                 return RouteOutcome::Stopped;
             }
         };
+
+        // The protocols that ignore unroutable messages never repeat a transient one.
+        if targets.must_store
+            && publish.unroutable == Unroutable::Dropped
+            && let Some(ReplyTo { conn, request_id: None }) = reply_to
+        {
+            cx.tell_node(conn, Notice::TransientStored);
+        }
 
         self.finalize_message(cx, message_mut, route, stream_route, ack_level, is_kept);
         defer_birth_certificate(cx, route, &message, &options);
@@ -387,6 +395,11 @@ impl TenantHandle {
         let named =
             found.iter().filter_map(|queue| queues.id(&queue.name).filter(|id| id.0 == queue.id));
         routed.iter().copied().filter(is_shared).chain(named).collect()
+    }
+
+    /// Returns `true` if one of the found queues no longer exists.
+    pub(crate) fn is_any_gone(&self, found: &[FoundQueue]) -> bool {
+        self.with_found_queues(&[], found).len() < found.len()
     }
 
     /// Checks that the declared exchange of an address exists and is not internal. The result lasts

@@ -4,8 +4,8 @@
 //! again after a policy change.
 
 use broker_api::{
-    BindTarget, Binding, Declare, Declared, Delete, ExchangeDeclaration, ExchangeOptions, Reply,
-    RequestError, StreamRef,
+    BindTarget, Binding, ConnId, Declare, Declared, Delete, ExchangeDeclaration, ExchangeOptions,
+    QueueNotice, Reply, RequestError, StreamRef,
 };
 use bytes::Bytes;
 use catalog::memory::{binding_memory, detach_binding, detach_exchange, exchange_memory};
@@ -137,6 +137,8 @@ impl QueueHandler<'_> {
             return cx.reject(reply_to, RequestError::DifferentExchange(Box::new(existing)));
         }
 
+        self.tell_node_of_use(cx, reply_to.conn, &BindTarget::Exchange(existing.name.clone()));
+
         // Add the exchange again, so that its row is written if the first write has failed.
         let mut changes = Vec::new();
         self.catalog.add_exchange(existing, &mut changes);
@@ -177,9 +179,11 @@ impl QueueHandler<'_> {
             self.set_effective_exchange(cx, &exchange);
         }
 
+        let declared = BindTarget::Exchange(exchange.name.clone());
         let mut changes = Vec::new();
         self.catalog.add_exchange(exchange, &mut changes);
         ops.extend(catalog_ops(changes));
+        self.tell_node_of_use(cx, reply_to.conn, &declared);
         cx.reply_when_stored(reply_to, ops, Reply::Declared(Declared::Exchange));
     }
 
@@ -222,6 +226,13 @@ impl QueueHandler<'_> {
             record_binding(cx, self.queues, reply_to.conn, "bind", &binding);
         }
 
+        if !has_durable_ends {
+            let source = declared_name(&binding.source).map(Bytes::copy_from_slice);
+            for end in source.map(BindTarget::Exchange).iter().chain([&binding.target]) {
+                self.tell_node_of_use(cx, reply_to.conn, end);
+            }
+        }
+
         binding.durable &= has_durable_ends;
         let mut changes = Vec::new();
         let key = RouteKey::binding(&binding);
@@ -240,6 +251,21 @@ impl QueueHandler<'_> {
             self.creators.record(&cx.shared.authorizer, reply_to.conn, key, durable, &mut ops);
         }
         confirm_binding(self.confirmations, cx, reply_to, ops);
+    }
+
+    /// Tells the node of a connection if a queue or an exchange that the connection uses is transient.
+    fn tell_node_of_use(&self, cx: &mut RequestContext<'_>, conn: ConnId, resource: &BindTarget) {
+        match resource {
+            BindTarget::Queue(name) => {
+                let id = self.queues.id(name).expect("the caller has found the queue");
+                self.queues.tell_node_of_use(cx, conn, id);
+            }
+            BindTarget::Exchange(name) => {
+                if self.catalog.exchange(name).is_some_and(|it| !it.durable && !it.builtin) {
+                    cx.tell_node(conn, QueueNotice::TransientUsed(resource.clone()).into());
+                }
+            }
+        }
     }
 
     /// Returns `true` if both the source and the target of a binding are durable. Fails if one of

@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use broker_api::{BindTarget, Binding, Limit, Reply, RequestError};
+use broker_api::{BindTarget, Binding, Limit, QueueNotice, Reply, RequestError};
 use bytes::Bytes;
 use model::record::Exchange;
 use model::subject::Subject;
@@ -104,6 +104,11 @@ impl TopologyHandler<'_> {
             return cx.reject(reply_to, RequestError::InUse);
         }
 
+        if !exchange.durable {
+            let deleted =
+                QueueNotice::TransientDeleted(BindTarget::Exchange(exchange.name.clone()));
+            cx.tell_node(reply_to.conn, deleted.into());
+        }
         cx.record_change(reply_to.conn, "delete exchange", &name, String::new);
         let streams = self.spread_inputs(cx, &name);
         self.unbind_after_relays(cx, reply_to, &streams, Unbinding::Exchange { name, if_unused });
