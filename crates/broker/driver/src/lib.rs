@@ -21,6 +21,7 @@
 //!  client_trace      the events behind `robust-ctl trace`
 //!  transport         TLS, PROXY protocol, WebSocket state, read and write buffers
 //!  limits            connection limits, rate limits, time slices, memory and load shedding
+//!  stopping          the wait for replies before the planned end of a connection
 //!  telemetry         metrics and OpenTelemetry tracing
 //!  round_trip        a test mode that encodes and decodes the broker API
 //!  clock             the monotonic clock and the wall clock
@@ -59,6 +60,7 @@ mod shard_connections;
 mod shared;
 #[cfg(feature = "memory-transport")]
 mod stepped_worker;
+mod stopping;
 mod telemetry;
 mod transport;
 pub mod websocket;
@@ -93,6 +95,7 @@ pub use shard_connections::{DataShard, ShardConnections};
 pub use shared::{STALLED_MAX, Settings};
 #[cfg(feature = "memory-transport")]
 pub use stepped_worker::SteppedWorker;
+pub use stopping::StoppingConnections;
 pub use telemetry::metrics::{
     CloseLabel, Counters, GuaranteeLabel, LABELED_COUNTERS, LabeledCounter, LoginLabel,
     OutcomeLabel, PROTOCOL_COUNTERS, ProtocolTotals, ReasonLabel,
@@ -287,7 +290,7 @@ impl<C: Send + 'static> Driver<C> {
     }
 
     /// Stops accepting, notifies every client of the shutdown, and waits for the workers to finish,
-    /// which takes at most two seconds.
+    /// which takes at most five seconds for the replies to requests in flight, and two for the output.
     pub fn drain(self) {
         self.shared.draining.store(true, Ordering::Release);
         self.worker_queues.wake_all();

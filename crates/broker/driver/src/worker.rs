@@ -32,6 +32,7 @@ use crate::connection_table::ConnectionTable;
 use crate::limits::overload::{LoopLatency, OverloadLevel};
 use crate::limits::time_slice::{SLICE_MAX, TimeSlice};
 use crate::shared::Shared;
+use crate::stopping::StoppingConnections;
 use crate::telemetry::otel::WorkerTracer;
 use crate::transport::read_buffer::ReadBuffer;
 use crate::transport::tls::TlsBuffers;
@@ -60,8 +61,9 @@ pub(crate) struct Worker<R: BrokerApi> {
     processing: Vec<u32>,
     acceptor: Option<Acceptor>,
     incoming: Vec<WorkerMessage<R::Completion>>,
-    /// The time at which the shutdown started.
+    /// The time at which the shutdown started, and then that at which the last session was told.
     draining: Option<Instant>,
+    stopping: StoppingConnections,
     lame_duck: Option<Box<lame_duck::LameDuck>>,
     announcement: lame_duck::Announcement,
     revocation: revocation::RevocationScan,
@@ -119,6 +121,7 @@ impl<R: BrokerApi> Worker<R> {
             acceptor,
             incoming: Vec::new(),
             draining: None,
+            stopping: StoppingConnections::default(),
             lame_duck: None,
             announcement: lame_duck::Announcement::default(),
             revocation: revocation::RevocationScan::new(),

@@ -140,6 +140,7 @@ impl<R: BrokerApi> Worker<R> {
             self.trace_client_close(conn, &reason);
         }
         self.table.clear_state(slot);
+        self.stopping.remove(slot);
         // Update the memory charge, now that the session and its buffers are freed.
         self.table.update_memory_charge(slot);
 
@@ -321,6 +322,7 @@ impl<R: BrokerApi> Worker<R> {
         }
 
         self.table.clear_state(slot);
+        self.stopping.remove(slot);
         self.table.release_memory(slot);
         if let Some(connection) = self.table.slab.remove(slot) {
             self.table.notify_disconnected(conn);

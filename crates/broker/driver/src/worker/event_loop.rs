@@ -46,7 +46,7 @@ pub(super) const BACKOFF: Duration = Duration::from_millis(1);
 /// Time that clients have at shutdown to read their remaining output.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Time that clients have at shutdown to get outstanding replies and close their side.
+/// Time that clients have at shutdown to close their side.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Whether an iteration may wait for events.
@@ -143,8 +143,23 @@ impl<R: BrokerApi> Worker<R> {
     fn close_unwanted_connections(&mut self) {
         self.shed_incomplete();
         self.check_lame_duck();
+        if !self.stopping.is_empty() {
+            self.end_stopped_connections();
+        }
         if self.revocation.due.is_some_and(|due| due <= self.now.instant) {
             self.close_revoked();
+        }
+    }
+
+    /// Repeats the notice of the shutdown for the connections that have waited for their replies.
+    #[cold]
+    fn end_stopped_connections(&mut self) {
+        let slab = &mut self.table.slab;
+        let in_flight_of =
+            |slot| slab.get(slot).expect("a closed connection does not stop").in_flight;
+        for slot in self.stopping.take_due(self.now.instant, in_flight_of) {
+            let conn = self.id(slot);
+            self.table.notice(conn, Notice::Draining);
         }
     }
 
@@ -230,7 +245,7 @@ impl<R: BrokerApi> Worker<R> {
             return Some(if can_run { Duration::ZERO } else { BACKOFF });
         }
         let is_shutting_down = self.draining.is_some();
-        if is_shutting_down {
+        if is_shutting_down || !self.stopping.is_empty() {
             // Wake up regularly to check whether the connections have finished.
             return Some(BACKOFF);
         }
@@ -476,6 +491,12 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         };
 
+        // The wait for replies has its own limit.
+        if self.stopping.is_any_waiting() {
+            self.draining = Some(now);
+            return false;
+        }
+
         let is_timed_out = now >= drain_started_at + DRAIN_TIMEOUT;
         is_timed_out
             || !self
@@ -492,15 +513,12 @@ impl<R: BrokerApi> Worker<R> {
             return true;
         }
 
-        let is_in_grace_period = now < drain_started_at + CLOSE_TIMEOUT;
         let Some(session) = &connection.session else {
             // Give the peer of an ended session a short time to close its side.
-            return is_in_grace_period;
+            return now < drain_started_at + CLOSE_TIMEOUT;
         };
         // A session can delay its own close with a short timer.
-        let closes_soon = session.deadline().is_some_and(|deadline| deadline < now + CLOSE_TIMEOUT);
-        let awaits_replies = connection.in_flight > 0;
-        closes_soon || (awaits_replies && is_in_grace_period)
+        session.deadline().is_some_and(|deadline| deadline < now + CLOSE_TIMEOUT)
     }
 
     /// Closes the remaining connections.

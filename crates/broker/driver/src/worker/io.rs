@@ -183,7 +183,8 @@ impl<R: BrokerApi> Worker<R> {
                     outcome?;
                 }
             } else {
-                let accepts_input = connection.accepts_input(max_in_flight);
+                let accepts_input =
+                    connection.accepts_input(max_in_flight) && !self.stopping.contains(slot);
                 match ClientWork::choose(connection, &self.slice, is_own_turn, accepts_input) {
                     ClientWork::Deferred => {
                         self.dispatch_deferred(slot);
@@ -491,6 +492,7 @@ impl<R: BrokerApi> Worker<R> {
                 InboxEvent::Published(replies) => self.feed_published(slot, &replies, out)?,
                 InboxEvent::Reply(token, reply) => {
                     self.count_reply(slot, &reply);
+                    self.stopping.on_reply(slot, token);
                     self.table.shared.counters.count_tailed(&reply);
                     self.feed(slot, Input::Reply(token, reply), out)?;
                     if out.outbound_bytes() >= FLUSH_BYTES {
@@ -510,6 +512,10 @@ impl<R: BrokerApi> Worker<R> {
         notice: Notice,
         out: &mut Outbox,
     ) -> Result<(), CloseReason> {
+        if notice == Notice::Draining && !self.stopping.admit_notice(self.now.instant, slot) {
+            return Ok(());
+        }
+
         let forced_close = match notice {
             Notice::SlowReceiver => Some(CloseReason::Slow),
             Notice::Kicked => {
@@ -775,7 +781,8 @@ impl<R: BrokerApi> Worker<R> {
         let soonest = self.now.instant + Duration::from_millis(1);
         let deadline = deadline.map(|deadline| deadline.max(soonest));
         let has_input = (connection.readable || connection.has_unparsed)
-            && connection.accepts_input(max_in_flight);
+            && connection.accepts_input(max_in_flight)
+            && !self.stopping.contains(slot);
         if (has_input || connection.has_deferred) && !self.table.is_suspended(slot) {
             self.table.queue(slot);
         }

@@ -26,8 +26,12 @@ impl<R: BrokerApi> Worker<R> {
         let mut has_deferred = false;
         if let Some(connection) = self.table.slab.get(slot) {
             has_deferred = connection.has_deferred;
-            let awaiting_reply = requests.iter().filter(|(token, _)| token.is_some()).count();
-            connection.in_flight += u32::try_from(awaiting_reply).unwrap_or(u32::MAX / 2);
+            for (id, request) in &requests {
+                if let Some(id) = id {
+                    connection.in_flight += 1;
+                    self.stopping.on_request(slot, *id, request);
+                }
+            }
             connection.authenticating |= counted.authenticating;
             if counted.published > 0 {
                 connection.traffic.on_published(slot, self.now, counted.published, &requests);
