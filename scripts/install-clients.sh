@@ -58,7 +58,7 @@ fi
 
 packages_for mosquitto_pub:mosquitto-clients kcat:kcat curl:curl ip:iproute2 javac:default-jdk-headless mvn:maven \
     node:nodejs npm:npm go:golang-go promtool:prometheus openssl:openssl \
-    /usr/sbin/slapd:slapd shellcheck:shellcheck faketime:faketime
+    /usr/sbin/slapd:slapd shellcheck:shellcheck faketime:faketime /usr/sbin/nft:nftables
 [ -x /usr/sbin/mosquitto ] || packages_for mosquitto:mosquitto
 compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || packages_for initdb:postgresql
 

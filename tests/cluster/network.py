@@ -111,6 +111,15 @@ class Network:
             run(f"tc qdisc add dev eth0 root tbf rate 2mbit burst 4k latency {milliseconds}ms", node.namespace)
         self.repairs.append(("tc qdisc delete dev eth0 root", node.namespace))
 
+    def lose(self, sender, receiver, percent):
+        """Drops packets from one node to another at random. The receiver drops them, so the sender cannot notice."""
+        table = f"ip loss_{bridge_port(sender)}"
+        run(f"nft add table {table}", receiver.namespace)
+        run(f"nft add chain {table} in {{ type filter hook input priority 0 ; }}", receiver.namespace)
+        rule = f"ip saddr {sender.host} numgen random mod 100 < {percent} drop"
+        run(f"nft add rule {table} in {rule}", receiver.namespace)
+        self.repairs.append((f"nft delete table {table}", receiver.namespace))
+
     def limit(self, node, bytes_per_second):
         """Limits the rate at which the bridge sends to a node."""
         run(f"tc qdisc add dev {bridge_port(node)} root tbf rate {8 * bytes_per_second}bit burst 128k latency 20ms")

@@ -2,6 +2,10 @@
 //!
 //! Every voter asks all others, because a leader alone cannot tell whether its own links are slow
 //! or all of them. [`crate::slowness`] judges the results.
+//!
+//! These requests are also the *probes* of the links. One per round would miss most packet loss,
+//! which only the commits of a leader show. While a voter is suspected, all voters therefore probe
+//! throughout the round, so that their figures can be compared.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +15,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use openraft::Instant;
 use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::InstantOf;
 use storage::replica::ReplicaHealth;
 
 use crate::backend::{Backend, RaftBackend};
@@ -18,19 +23,22 @@ use crate::client::{Client, Target, within};
 use crate::local::{Local, lock};
 use crate::message::{Request, Response};
 use crate::raft_types::Runtime;
-use crate::slowness::{Latency, LatencyReport, ROUND, Role};
+use crate::round_trips::{RoundTrips, quorum_time};
+use crate::slowness::{Latency, LatencyReport, Measurements, ROUND, Role};
 use crate::status::ShardStatus;
 use crate::transport::{Channel, NodeId};
 
 /// While a node is slow, an idle replica measures its disk after this many rounds.
 const IDLE_ROUNDS: u32 = 20;
+/// The pause between repeated probes. With a loss of 10 %, nearly every round then loses one.
+const PROBE_PAUSE: Duration = Duration::from_millis(50);
 
 /// The connections to the other voters, by id and address.
 type Clients = BTreeMap<(NodeId, String), Client>;
 
 struct Answer {
     voter: NodeId,
-    round_trip: Duration,
+    round_trips: RoundTrips,
     report: Option<LatencyReport>,
 }
 
@@ -45,15 +53,17 @@ async fn compare_voters<C: Runtime>(backend: &RaftBackend<C>) {
     let local = &backend.local;
     let mut clients = Clients::new();
     loop {
-        let round_end = C::now() + ROUND;
+        let round_start = C::now();
+        let round_end = round_start + ROUND;
         let status = backend.status();
         clients = connect(backend, &status, clients);
 
-        let mut questions = Vec::new();
+        let repeat_until = if repeats_probes(local) { round_end } else { round_start };
+        let mut probes = Vec::new();
         for ((voter, _), client) in &clients {
-            questions.push(ask::<C>(*voter, client));
+            probes.push(probe::<C>(*voter, client, repeat_until));
         }
-        let answers = join_all(questions).await;
+        let answers = join_all(probes).await;
         record_round(local, &status, answers.into_iter().flatten().collect());
         C::sleep_until(round_end).await;
     }
@@ -82,24 +92,54 @@ fn connect<C: Runtime>(
     clients
 }
 
-/// Returns `None` unless the voter answers within the round.
-async fn ask<C: Runtime>(voter: NodeId, client: &Client) -> Option<Answer> {
-    let asked = C::now();
-    let response = within::<C, _>(ROUND, client.call(Request::Latency)).await;
-    let Ok(Response::Latency(report)) = response else { return None };
-    Some(Answer { voter, round_trip: asked.elapsed(), report })
+/// Returns `true` if a single probe cannot settle whether a voter is slow, or has recovered.
+fn repeats_probes(local: &Local) -> bool {
+    // The node can be slow because of another shard, which has more commits than this one.
+    lock(&local.slowness).needs_repeated_probes() || local.is_node_slow.load(Ordering::Relaxed)
+}
+
+/// Asks a voter for its report, at least once. Returns `None` unless it answers within a round.
+async fn probe<C: Runtime>(
+    voter: NodeId,
+    client: &Client,
+    repeat_until: InstantOf<C>,
+) -> Option<Answer> {
+    let mut round_trips = RoundTrips::default();
+    loop {
+        let asked = C::now();
+        let response = within::<C, _>(ROUND, client.call(Request::Latency)).await;
+        let Ok(Response::Latency(report)) = response else { return None };
+        round_trips.record(asked.elapsed());
+
+        if C::now() + PROBE_PAUSE >= repeat_until {
+            return Some(Answer { voter, round_trips, report });
+        }
+        C::sleep(PROBE_PAUSE).await;
+    }
+}
+
+/// Returns the time that the links to a quorum have added to the commits, if the round has any.
+fn commit_time(local: &Local, status: &ShardStatus, answers: &[Answer]) -> Option<Duration> {
+    let acknowledgement_times = lock(&local.commit_times).end_round();
+    // A follower acknowledges entries only after its sync, which no other leader would shorten.
+    let link_time = |answer: &Answer| {
+        let total = acknowledgement_times.get(&answer.voter)?;
+        Some(total.saturating_sub(answer.report?.sync_time()))
+    };
+    quorum_time(answers.iter().filter_map(link_time), status.voters().len())
 }
 
 fn record_round(local: &Local, status: &ShardStatus, answers: Vec<Answer>) {
-    // This voter is part of its own quorum, and needs no round trip.
-    let mut round_trips = vec![Duration::ZERO];
-    round_trips.extend(answers.iter().map(|answer| answer.round_trip));
-    round_trips.sort_unstable();
-    let quorum_time = round_trips.get(status.voters().len() / 2);
+    let probe_times = answers.iter().map(|answer| answer.round_trips.root_mean_square());
+    let probe_time = quorum_time(probe_times, status.voters().len());
+    let commit_time = commit_time(local, status, &answers);
     let sync_time = lock(&local.sync_times).end_round();
-    let own = sync_time.zip(quorum_time).map(|(sync_time, quorum_time)| Latency {
-        sync_ms: sync_time.as_millis() as u64,
-        quorum_ms: quorum_time.as_millis() as u64,
+    let own = sync_time.zip(probe_time).map(|(sync_time, probe_time)| Measurements {
+        probed: Latency {
+            sync_ms: sync_time.as_millis() as u64,
+            quorum_ms: probe_time.as_millis() as u64,
+        },
+        commit_ms: commit_time.map(|time| time.as_millis() as u64),
     });
 
     let role = match status.leader {

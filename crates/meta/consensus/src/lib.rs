@@ -19,6 +19,7 @@
 //! local          the replica, and the node's id and vote
 //! followers      the reports of the followers, and the treatment of full ones
 //! catch_up       the progress of this replica with its missing records
+//! round_trips    summarizes the times of commits and probes
 //! message        the frames between replicas
 //! history        the applied entries of a replica, for comparisons
 //! raft_types     openraft's type configuration
@@ -44,6 +45,7 @@ mod network;
 mod raft_types;
 mod repair;
 mod rollback;
+mod round_trips;
 mod server;
 mod shard;
 #[cfg(feature = "simulation")]

@@ -16,6 +16,7 @@ use crate::followers::{Followers, Report};
 use crate::history::PeerHistory;
 use crate::message::{WireVote, decode};
 use crate::raft_types::{LeaderId, LogId};
+use crate::round_trips::CommitTimes;
 use crate::slowness::SlownessDetector;
 use crate::timing::Timing;
 use crate::transport::NodeId;
@@ -92,6 +93,7 @@ pub(crate) struct Local {
     pub(crate) appends_started: AtomicU64,
     pub(crate) appends_synced: Arc<AtomicU64>,
     pub(crate) sync_times: Arc<Mutex<SyncTimes>>,
+    pub(crate) commit_times: Mutex<CommitTimes>,
     pub(crate) slowness: Mutex<SlownessDetector>,
     /// `true` while any replica of this node counts as slow.
     pub(crate) is_node_slow: AtomicBool,
@@ -153,6 +155,7 @@ impl Local {
             appends_started: AtomicU64::new(0),
             appends_synced: Arc::default(),
             sync_times: Arc::default(),
+            commit_times: Mutex::default(),
             slowness: Mutex::default(),
             is_node_slow: AtomicBool::new(false),
             recent_votes: AtomicU64::new(0),

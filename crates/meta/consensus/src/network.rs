@@ -16,7 +16,7 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::TypeConfigExt;
-use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use openraft::{Instant, RaftNetworkFactory, RaftNetworkV2};
 
 use crate::client::{Client, Target, within};
 use crate::history::History;
@@ -138,7 +138,7 @@ impl LossCheck {
 impl Peer {
     /// Queues an append request at once, and returns the future of the follower's answer. The
     /// future yields the last entry that matches on the follower, or its rejection of the entries.
-    /// It also records the follower's report.
+    /// It also records the follower's report, and the time that the entries took.
     fn append<C: Runtime>(
         &self,
         mut request: AppendEntriesRequest<C>,
@@ -160,6 +160,7 @@ impl Peer {
         let last = request.entries.last().map(|entry| entry.log_id);
         let loss_check = LossCheck::before_append(self, request.vote.leader_id, previous);
 
+        let sent = C::now();
         let response = self.appends.call(Request::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
@@ -188,6 +189,7 @@ impl Peer {
                     loss_check.on_appended(&local, last);
                     if let Some(last) = last {
                         is_late.store(has_quorum_without(&local, id, last), Ordering::Relaxed);
+                        lock(&local.commit_times).record(id, sent.elapsed());
                     }
                     let last_matching = last.or(previous);
                     Ok(Ok(last_matching))

@@ -44,13 +44,44 @@ impl Latency {
     }
 }
 
-/// What a voter tells the others about itself.
+/// The measurements of a voter in one round.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Measurements {
+    /// Its syncs, and its probes of the links.
+    pub(crate) probed: Latency,
+    /// The time that its links have added to its commits, if it has led and had any.
+    pub(crate) commit_ms: Option<u64>,
+}
+
+impl Measurements {
+    /// Returns the delays according to the commits, or else according to the probes.
+    fn of_commits(self) -> Latency {
+        Latency { quorum_ms: self.commit_ms.unwrap_or(self.probed.quorum_ms), ..self.probed }
+    }
+
+    /// Returns the delays by which the voter is judged. Commits count only up to the time of the
+    /// probes, because large entries and their queues would delay those of any leader.
+    fn judged(self) -> Latency {
+        let quorum_ms = self.of_commits().quorum_ms.min(self.probed.quorum_ms);
+        Latency { quorum_ms, ..self.probed }
+    }
+}
+
+/// The report of a voter to the others.
 #[derive(Clone, Copy, Debug, Wire)]
 pub(crate) struct LatencyReport {
     latency: Latency,
     is_slow: bool,
+    /// `true` if the voter is not slow yet, but has slow commits or has had bad rounds recently.
+    is_suspected: bool,
     /// How often slowness had moved with the leadership when this voter last became slow.
     moves: u32,
+}
+
+impl LatencyReport {
+    pub(crate) fn sync_time(self) -> Duration {
+        Duration::from_millis(self.latency.sync_ms)
+    }
 }
 
 /// The reason why a voter should not lead.
@@ -112,6 +143,8 @@ pub(crate) struct SlownessDetector {
     /// The measurements of the last round.
     own: Option<Latency>,
     others: BTreeMap<NodeId, LatencyReport>,
+    /// `true` if its commits took much longer in that round than the probes of the others.
+    has_slow_commits: bool,
     /// The excess of bad rounds over good ones, up to [`DETECTION_ROUNDS`].
     score: u32,
     /// `true` from the round in which the score reaches its limit, until it is 0 again.
@@ -136,12 +169,14 @@ impl SlownessDetector {
     /// Returns `None` while the voter has no measurements.
     pub(crate) fn report(&self) -> Option<LatencyReport> {
         let latency = self.own?;
-        Some(LatencyReport { latency, is_slow: self.slowness.is_some(), moves: self.moves })
+        let is_slow = self.slowness.is_some();
+        let is_suspected = !is_slow && (self.has_slow_commits || self.score > 0);
+        Some(LatencyReport { latency, is_slow, is_suspected, moves: self.moves })
     }
 
     /// Returns the sync time that another voter has reported in the last round.
     pub(crate) fn sync_time_of(&self, voter: NodeId) -> Option<Duration> {
-        self.others.get(&voter).map(|report| Duration::from_millis(report.latency.sync_ms))
+        self.others.get(&voter).map(|report| report.sync_time())
     }
 
     /// Returns the last reports of all voters, including this one.
@@ -151,6 +186,11 @@ impl SlownessDetector {
 
     pub(crate) fn has_slow_voter(&self) -> bool {
         self.reports().any(|report| report.is_slow)
+    }
+
+    /// Returns `true` if a voter may be about to become slow, or if this one has yet to recover.
+    pub(crate) fn needs_repeated_probes(&self) -> bool {
+        self.slowness.is_some() || self.reports().any(|report| report.is_suspected)
     }
 
     /// Returns `true` if a voter has much longer syncs than the others, but is not slow yet.
@@ -179,7 +219,7 @@ impl SlownessDetector {
     pub(crate) fn record_round(
         &mut self,
         role: Role,
-        own: Option<Latency>,
+        own: Option<Measurements>,
         others: BTreeMap<NodeId, LatencyReport>,
     ) {
         match role {
@@ -192,9 +232,11 @@ impl SlownessDetector {
         }
 
         let latencies: Vec<_> = others.values().map(|report| report.latency).collect();
-        self.own = own;
+        let of_commits = own.and_then(|own| compare(own.of_commits(), &latencies));
+        self.has_slow_commits = matches!(of_commits, Some(Slowness::Links { .. }));
+        self.own = own.map(Measurements::judged);
         self.others = others;
-        match own.and_then(|own| compare(own, &latencies)) {
+        match self.own.and_then(|own| compare(own, &latencies)) {
             Some(slowness) => self.record_bad_round(slowness),
             None => self.record_good_round(),
         }
@@ -266,6 +308,8 @@ mod tests {
     const FAST: Latency = Latency { sync_ms: 2, quorum_ms: 1 };
     const SLOW_DISK: Latency = Latency { sync_ms: 700, ..FAST };
     const SLOW_LINKS: Latency = Latency { quorum_ms: 100, ..FAST };
+    /// The time that a loss of 10 % adds to the summary of many round trips.
+    const LOSS_MS: u64 = 60;
     const MINUTE: u32 = 30;
 
     /// Three voters, of which the first one leads at the start.
@@ -274,6 +318,10 @@ mod tests {
         detectors: [SlownessDetector; 3],
         leader: usize,
         handovers: u32,
+        /// The time that the links add to the commits of any leader, if there is traffic.
+        commit_ms: Option<u64>,
+        /// The voters whose links lose packets, which only repeated probes notice.
+        lossy: [bool; 3],
     }
 
     impl Voters {
@@ -286,7 +334,8 @@ mod tests {
                     };
                     let report = |id: usize| Some((id as NodeId, self.detectors[id].report()?));
                     let others = (0..3).filter(|id| *id != index).filter_map(report).collect();
-                    self.detectors[index].record_round(role, Some(latency), others);
+                    let own = self.measure(index, latency);
+                    self.detectors[index].record_round(role, Some(own), others);
                 }
 
                 if let Some(next) = self.detectors[self.leader].faster_voters().first() {
@@ -294,6 +343,17 @@ mod tests {
                     self.handovers += 1;
                 }
             }
+        }
+
+        fn measure(&self, index: usize, mut probed: Latency) -> Measurements {
+            let mut commit_ms = if index == self.leader { self.commit_ms } else { None };
+            if self.lossy[index] {
+                commit_ms = commit_ms.map(|commit_ms| commit_ms + LOSS_MS);
+                if self.detectors[index].needs_repeated_probes() {
+                    probed.quorum_ms += LOSS_MS;
+                }
+            }
+            Measurements { probed, commit_ms }
         }
 
         fn slow(&self) -> [bool; 3] {
@@ -323,6 +383,46 @@ mod tests {
             let mut voters = Voters::default();
             voters.run(10 * MINUTE, sync_times.map(|sync_ms| Latency { sync_ms, ..FAST }));
             assert_eq!((voters.handovers, voters.slow()), (0, [false; 3]), "{sync_times:?}");
+        }
+    }
+
+    #[test]
+    fn leader_whose_commits_lose_packets_hands_over_and_stays_slow() {
+        let mut voters =
+            Voters { commit_ms: Some(1), lossy: [true, false, false], ..Voters::default() };
+        voters.run(MINUTE / 2, [FAST; 3]);
+        assert_eq!(voters.handovers, 1);
+        for _ in 0..10 * MINUTE {
+            voters.run(1, [FAST; 3]);
+            assert_eq!((voters.handovers, voters.slow()), (1, [true, false, false]));
+        }
+    }
+
+    #[test]
+    fn equal_packet_loss_moves_no_leader() {
+        let mut voters = Voters { commit_ms: Some(1), lossy: [true; 3], ..Voters::default() };
+        voters.run(10 * MINUTE, [FAST; 3]);
+        assert_eq!((voters.handovers, voters.slow()), (0, [false; 3]));
+    }
+
+    #[test]
+    fn leader_stays_unless_both_its_commits_and_its_probes_are_slow() {
+        for (commit_ms, probed) in [(500, FAST), (1, SLOW_LINKS)] {
+            let mut voters = Voters { commit_ms: Some(commit_ms), ..Voters::default() };
+            voters.run(10 * MINUTE, [probed, FAST, FAST]);
+            assert_eq!((voters.handovers, voters.slow()), (0, [false; 3]), "{commit_ms} ms");
+        }
+    }
+
+    #[test]
+    fn probes_are_repeated_only_while_commits_are_slow() {
+        let mut voters = Voters::default();
+        for (commit_ms, expected) in [(1, false), (500, true), (1, false)] {
+            voters.commit_ms = Some(commit_ms);
+            voters.run(2, [FAST; 3]);
+            let suspected =
+                voters.detectors.each_ref().map(SlownessDetector::needs_repeated_probes);
+            assert_eq!(suspected, [expected; 3], "{commit_ms} ms");
         }
     }
 

@@ -1,5 +1,5 @@
-//! Disks and links that stay slow: first on all nodes, and then only on a leader. At the end,
-//! the leader fails while all disks are slow.
+//! Disks and links that stay slow or lose packets: first on all nodes, and then only on a leader.
+//! At the end, the leader fails while all disks are slow.
 
 use std::time::Duration;
 
@@ -17,39 +17,72 @@ const LIMIT: Duration = Duration::from_secs(60);
 const OBSERVATION: Duration = Duration::from_secs(30);
 const SHARD: ShardId = ShardId::DEFAULT_HOME;
 
+/// The reason why a node is slow.
+#[derive(Clone, Copy, Debug)]
+enum Cause {
+    SyncDelay(Duration),
+    NetworkDelay(Duration),
+    LossPerMille(u64),
+}
+
+impl Cause {
+    fn choose(world: &World, seed: u64) -> Self {
+        match seed % 4 {
+            // A round trip between two slow nodes has four delays, and must be shorter than a
+            // heartbeat.
+            0 => Self::NetworkDelay(world.millis(15..45)),
+            // A link loses packets in both directions, so a tenth of the round trips have a loss.
+            1 => Self::LossPerMille(50),
+            _ => Self::SyncDelay(world.millis(30..500)),
+        }
+    }
+
+    fn apply(self, world: &World, node: usize) {
+        let machine = &mut world.state().machines[node];
+        match self {
+            Self::SyncDelay(delay) => machine.sync_delay = delay,
+            Self::NetworkDelay(delay) => machine.network_delay = delay,
+            Self::LossPerMille(loss) => machine.loss_per_mille = loss,
+        }
+    }
+
+    fn remove(self, world: &World, node: usize) {
+        let harmless = match self {
+            Self::SyncDelay(_) => Self::SyncDelay(Duration::ZERO),
+            Self::NetworkDelay(_) => Self::NetworkDelay(Duration::ZERO),
+            Self::LossPerMille(_) => Self::LossPerMille(0),
+        };
+        harmless.apply(world, node);
+    }
+}
+
 /// Slows the disks or the links, and returns the first wrong reaction of the default tenant's home.
 pub(crate) async fn inject(world: &World, seed: u64) -> Result<(), String> {
-    let slows_disks = !seed.is_multiple_of(3);
-    // A round trip between two slow nodes has four delays, and must be shorter than a heartbeat.
-    let delay = if slows_disks { world.millis(30..500) } else { world.millis(15..45) };
-    let set_delay = |node: usize, delay: Duration| {
-        let machine = &mut world.state().machines[node];
-        if slows_disks {
-            machine.sync_delay = delay;
-        } else {
-            machine.network_delay = delay;
-        }
-    };
+    let cause = Cause::choose(world, seed);
     let is_slow = |node| world.raft(SHARD, node).is_some_and(|it| it.status().slowness.is_some());
 
-    world.note(format!("all nodes get a delay of {delay:?}; on their disks: {slows_disks}"));
-    (0..NODES).for_each(|node| set_delay(node, delay));
+    world.note(format!("all nodes get a {cause:?}"));
+    (0..NODES).for_each(|node| cause.apply(world, node));
     if !leader_stays(world).await || (0..NODES).any(is_slow) {
         return Err("one of several equally slow nodes was treated as slow".to_owned());
     }
 
     let slow = world.leader(SHARD).ok_or("the home has no kernel")?;
     world.note(format!("only node {slow} stays slow"));
-    (0..NODES).filter(|node| *node != slow).for_each(|node| set_delay(node, Duration::ZERO));
+    (0..NODES).filter(|node| *node != slow).for_each(|node| cause.remove(world, node));
     if !wait_until(LIMIT, || world.leader(SHARD).is_some_and(|leader| leader != slow)).await {
         return Err(format!("slow node {slow} has not handed over"));
     }
-    world.count(if slows_disks { "handovers for slow disks" } else { "handovers for slow links" });
+    world.count(match cause {
+        Cause::SyncDelay(_) => "handovers for slow disks",
+        Cause::NetworkDelay(_) => "handovers for slow links",
+        Cause::LossPerMille(_) => "handovers for packet loss",
+    });
     if !leader_stays(world).await || !is_slow(slow) {
         return Err(format!("the leader has changed again, or node {slow} counts as recovered"));
     }
 
-    set_delay(slow, Duration::ZERO);
+    cause.remove(world, slow);
     if !wait_until(LIMIT, || !is_slow(slow)).await {
         return Err(format!("node {slow} still counts as slow"));
     }
