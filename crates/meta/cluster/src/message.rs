@@ -23,7 +23,7 @@ pub enum Purpose {
     Direct,
     /// The steps of a backup, with the leader of the shard.
     Backup,
-    /// A request for the metrics of the node.
+    /// A request for the metrics or the settings of the node.
     Metrics,
     /// The requests between a primary cluster and its standby.
     OtherCluster,

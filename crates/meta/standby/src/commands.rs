@@ -4,9 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
 
 use crate::message::{Description, NodeStatus, Request, Role, majority, refuse};
-use crate::peer::{Network, Peer, describe_each};
+use crate::peer::{Network, Peer, describe, describe_each, within};
 
 /// The state of a standby cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,7 +64,9 @@ impl Status {
     /// Returns the state of the whole cluster.
     pub fn state(&self) -> State {
         let has_copy = self.running().any(|node| node.stored.is_some());
-        if self.running().any(|node| node.is_promoting) {
+        if self.running().next().is_none() {
+            State::Interrupted
+        } else if self.running().any(|node| node.is_promoting) {
             State::Promoting
         } else if self.has_majority(|node| node.is_current && node.fault.is_none()) {
             State::Following
@@ -125,6 +131,51 @@ pub async fn status(network: &Arc<dyn Network>, addresses: &[String]) -> io::Res
         return refuse(status.fault().unwrap_or_default());
     }
     Ok(status)
+}
+
+/// What a node of the primary cluster has learned from the standby nodes.
+#[derive(Debug)]
+pub struct Inspection {
+    /// Their status.
+    pub status: Status,
+    /// The name and the [`crate::StandbyOptions::settings`] of each node that has answered.
+    pub settings: Vec<(String, Bytes)>,
+}
+
+/// Asks the standby nodes at these addresses for their status and their settings, and waits for at
+/// most `limit`.
+pub async fn inspect(
+    network: &Arc<dyn Network>,
+    addresses: &[String],
+    limit: Duration,
+) -> Inspection {
+    let mut calls = Vec::new();
+    for address in addresses {
+        calls.push(within(&**network, limit, inspect_node(network, address)));
+    }
+
+    let mut descriptions = Vec::new();
+    let mut settings = Vec::new();
+    for answer in join_all(calls).await {
+        if let Ok((description, Some(own))) = &answer {
+            settings.push((description.name.clone(), own.clone()));
+        }
+        descriptions.push(answer.map(|(description, _)| description));
+    }
+    Inspection { status: Status::new(addresses, descriptions), settings }
+}
+
+/// Returns the description of a node, and its settings if it is a standby node.
+async fn inspect_node(
+    network: &Arc<dyn Network>,
+    address: &str,
+) -> io::Result<(Description, Option<Bytes>)> {
+    let (description, mut peer) = describe(network, address, 0, 0).await?;
+    let settings = match description.role {
+        Role::Standby(_) => Some(peer.call(Request::Settings).await?),
+        Role::Primary(_) | Role::Stopped(_) => None,
+    };
+    Ok((description, settings))
 }
 
 /// Promotes the standby cluster whose nodes have these addresses, and returns the last status of

@@ -40,7 +40,7 @@ mod shard_copy;
 mod standby_node;
 mod transfer;
 
-pub use commands::{State, Status, promote, status};
+pub use commands::{Inspection, State, Status, inspect, promote, status};
 pub use consensus::{BoxFuture, Connection, Shard};
 pub use message::{ClusterInfo, MovedLogs, NodeStatus, Promotion};
 pub use options::{StandbyNode, StandbyOptions};

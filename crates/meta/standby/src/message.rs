@@ -205,6 +205,8 @@ pub(crate) enum Request {
     Vote { candidate: String },
     /// Makes a standby node found the new cluster. Is answered with its last [`NodeStatus`].
     Promote { is_forced: bool },
+    /// Is answered with the [`crate::StandbyOptions::settings`] of a standby node.
+    Settings,
 }
 
 /// An [`EntryPayload`] without its content.

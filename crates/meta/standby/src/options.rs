@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::{fmt, io};
 
+use bytes::Bytes;
 use consensus::BoxFuture;
 use storage::replica::Replica;
 use storage_journal::vfs::Vfs;
@@ -50,6 +51,8 @@ pub struct StandbyOptions {
     pub standby_nodes: Vec<String>,
     /// The addresses of the nodes of the primary cluster.
     pub primary: Vec<String>,
+    /// The settings of this node, in a form that only the caller of [`crate::inspect`] reads.
+    pub settings: Bytes,
     /// The directory for the state and the staged entries.
     pub files: Arc<dyn Vfs>,
     /// The replicas.

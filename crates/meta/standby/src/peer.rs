@@ -187,7 +187,7 @@ pub(crate) async fn describe_each(
     join_all(calls).await.into_iter().map(|answer| answer.map(|(node, _)| node)).collect()
 }
 
-async fn describe(
+pub(crate) async fn describe(
     network: &Arc<dyn Network>,
     address: &str,
     shard: u16,

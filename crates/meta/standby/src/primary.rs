@@ -217,7 +217,8 @@ impl Primary {
             | Request::Stop { .. }
             | Request::Check { .. }
             | Request::Vote { .. }
-            | Request::Promote { .. } => {
+            | Request::Promote { .. }
+            | Request::Settings => {
                 let state = match self.node.promotion() {
                     Some(_) => "has been promoted already",
                     None => "is not a standby node",

@@ -181,6 +181,7 @@ impl Standby {
             Request::Check { is_forced } => peer.answer_after(self.check(is_forced)).await,
             Request::Vote { candidate } => peer.answer_after(self.vote(candidate)).await,
             Request::Promote { is_forced } => peer.answer_after(self.promote(is_forced)).await,
+            Request::Settings => peer.answer(Ok(self.options.settings.clone())).await,
             Request::Mark(_)
             | Request::Retain { .. }
             | Request::Pause { .. }

@@ -58,6 +58,7 @@ impl ServerStatus {
         match self.stage.load(Ordering::Acquire) {
             stage if stage == Stage::Ready as u8 => Ok(()),
             stage if stage == Stage::Draining as u8 => Err("draining".to_owned()),
+            _ if self.is_standby() => Err("standby".to_owned()),
             _ => Err("starting".to_owned()),
         }
     }

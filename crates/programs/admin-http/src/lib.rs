@@ -104,6 +104,8 @@ pub enum Stage {
     Ready = 1,
     /// The server is shutting down and disconnects its clients.
     Draining = 2,
+    /// The server copies another cluster, and serves no clients.
+    Standby = 3,
 }
 
 impl Services {
@@ -416,6 +418,10 @@ impl ServerStatus {
     /// Returns `true` if clients are served, even if publishing is blocked.
     pub fn is_serving(&self) -> bool {
         self.stage.load(Ordering::Acquire) == Stage::Ready as u8
+    }
+
+    fn is_standby(&self) -> bool {
+        self.stage.load(Ordering::Acquire) == Stage::Standby as u8
     }
 }
 

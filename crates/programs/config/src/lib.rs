@@ -13,6 +13,7 @@
 //!  load         merges profile, file, environment and flags, and records each value's source
 //!  history      changes made through the admin API, which override the file
 //!  reload_mode  when a changed value takes effect
+//!  scope        which keys must be equal on the nodes of a cluster
 //!  validate     range and consistency checks
 //!  show         the effective configuration and the reference page
 //!  spelling     parses subjects and filters in MQTT and NATS spelling
@@ -27,6 +28,7 @@ mod parse;
 mod profile;
 mod reload_mode;
 mod schema;
+mod scope;
 mod secret;
 mod sections;
 mod show;
@@ -50,6 +52,7 @@ pub use managed::ManagedSettings;
 pub use profile::PROFILES;
 pub use reload_mode::ReloadMode;
 pub use schema::Key;
+pub use scope::{Scope, SharedSetting, is_table, shared_settings};
 pub use secret::Secret;
 #[cfg(feature = "standard")]
 pub use sections::agents::AgentsConfig;

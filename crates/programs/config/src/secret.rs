@@ -5,7 +5,7 @@ use toml::de::DeValue;
 use super::ConfigValue;
 
 /// The text that `config show` prints in place of a secret.
-const MASK: &str = "***";
+pub(super) const MASK: &str = "***";
 /// The parts of instructions that stand where a secret belongs: the command that creates one, if no
 /// shell has run it, and the hint of `packaging/compose.yaml`.
 const INSTRUCTIONS: [&str; 2] = ["openssl rand", "random characters"];

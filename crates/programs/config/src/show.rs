@@ -119,7 +119,7 @@ pub fn description(sections: &[ProtocolSection], key: &str) -> &'static str {
 }
 
 /// Converts a TOML value to text without quotes. List items are separated by commas.
-fn plain(value: &str) -> String {
+pub(super) fn plain(value: &str) -> String {
     let text = |item: &toml::Value| item.as_str().map_or_else(|| item.to_string(), str::to_owned);
     match format!("value = {value}").parse::<toml::Table>().map(|mut table| table.remove("value")) {
         Ok(Some(toml::Value::Array(items))) => items.iter().map(text).collect::<Vec<_>>().join(","),

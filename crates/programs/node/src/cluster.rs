@@ -6,6 +6,7 @@
 //!            connects the I/O workers to the leaders
 //!  load      measures the load that the node reports
 //!  messages  the messages on an admin connection to the leader
+//!  settings  finds the settings that differ between nodes
 //!  shards    the shard connections and the open kernels of each shard
 //!  disaster_recovery
 //!            serves a standby cluster, or runs a node of one
@@ -16,6 +17,7 @@ pub mod backup;
 pub mod disaster_recovery;
 pub mod load;
 pub mod messages;
+pub mod settings;
 pub mod shard_connections;
 pub mod shards;
 pub mod view;

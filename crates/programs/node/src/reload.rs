@@ -278,6 +278,18 @@ impl ConfigManager {
         entries
     }
 
+    /// Returns the settings in effect that the nodes of a cluster must share. Blocks.
+    #[cfg(feature = "standard")]
+    pub fn shared_settings(&self) -> Vec<config::SharedSetting> {
+        let needs_restart = |key: &str| ReloadMode::of(key) == ReloadMode::Restart;
+        let mut settings = config::shared_settings(&self.started.config, &self.sections);
+        settings.retain(|setting| needs_restart(&setting.key));
+
+        let reloaded = config::shared_settings(&self.current().config, &self.sections);
+        settings.extend(reloaded.into_iter().filter(|setting| !needs_restart(&setting.key)));
+        settings
+    }
+
     /// Returns the changed keys that require a restart.
     fn requires_restart(&self, loaded: &LoadedConfig) -> Vec<String> {
         let mut keys = config::differences(&self.started.config, &loaded.config, &self.sections);

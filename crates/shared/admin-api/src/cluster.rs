@@ -64,6 +64,89 @@ pub struct Cluster {
     pub critical_zones: Vec<String>,
     /// The replicas of online nodes that are fetching records, ordered by shard and node.
     pub catching_up: Vec<ClusterCatchUp>,
+    /// The standby cluster, if there is one and the request has `details=true`.
+    pub standby: Option<ClusterStandby>,
+    /// The comparison of the nodes' settings, if the request has `details=true`.
+    pub settings: Option<ClusterSettings>,
+}
+
+/// The options of the status of a cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterQuery {
+    /// Also asks all nodes for their settings, and the standby for its state. That takes up to four
+    /// seconds if some do not answer.
+    pub details: bool,
+}
+
+/// The state of a standby cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StandbyState {
+    /// Too few nodes have a first copy, or have caught up.
+    Copying,
+    /// A majority of the nodes follows the primary.
+    Following,
+    /// Too many nodes are unreachable or have a fault.
+    Interrupted,
+    /// A promotion has begun.
+    Promoting,
+}
+
+/// The standby of a cluster, as its nodes describe it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterStandby {
+    /// The state.
+    pub state: StandbyState,
+    /// The age of the copy that a majority of its nodes has, in milliseconds. It is unknown unless
+    /// a majority answers and has a complete copy.
+    pub lag_ms: Option<u64>,
+    /// Its nodes, in the order of `cluster.other_site`.
+    pub nodes: Vec<ClusterStandbyNode>,
+}
+
+/// One node of a standby cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterStandbyNode {
+    /// The address of its cluster port.
+    pub address: String,
+    /// Its name, if it has answered.
+    pub name: Option<String>,
+    /// The age of its copy in milliseconds, once it has one.
+    pub lag_ms: Option<u64>,
+    /// The estimated size of the records that it has yet to fetch, if it has answered.
+    pub remaining_bytes: Option<u64>,
+    /// The reason why it does not answer, does not copy, or could not be promoted.
+    pub fault: Option<String>,
+}
+
+/// The comparison of the settings that the nodes must share.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ClusterSettings {
+    /// The nodes that have answered. The name of a standby node ends with ` (standby)`.
+    pub compared_nodes: Vec<String>,
+    /// The settings that differ between them, ordered by key.
+    pub differences: Vec<SettingDifference>,
+}
+
+/// A setting that must be equal on all nodes, and is not.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SettingDifference {
+    /// The key as `section.name`, or a table as `[[kind]] name`.
+    pub key: String,
+    /// Its different values, the most common one first.
+    pub variants: Vec<SettingVariant>,
+}
+
+/// One value of a setting, and the nodes that have it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SettingVariant {
+    /// The value that is in effect. Each secret is shown as `***`, and a table as `declared` or
+    /// `not declared`. It is `null` for a caller without the grant `describe admin config`.
+    pub value: Option<String>,
+    /// The names of the nodes.
+    pub nodes: Vec<String>,
 }
 
 /// A replica that is fetching the records that it lacks. It is not in sync until it has them.

@@ -114,6 +114,7 @@ impl StandbyCluster {
             name: STANDBYS[node].to_owned(),
             standby_nodes: STANDBYS.map(str::to_owned).into(),
             primary: (0..NODES).map(node_name).collect(),
+            settings: Bytes::new(),
             files: Arc::new(files),
             node: Arc::new(Node { cluster: self.clone(), node }),
             network: self.network(),

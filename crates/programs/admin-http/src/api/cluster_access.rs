@@ -197,6 +197,18 @@ pub(super) async fn authorize_read(
     }
 }
 
+/// Returns `true` if the caller has the cluster secret, or if the leader confirms its grant for an
+/// area. Unlike [`authorize_read`], it does not admit everybody who needs no credentials.
+pub(super) async fn can_describe(front: &ClusterFront, parts: &Parts, area: &str) -> bool {
+    let Ok(client) = client(front, parts) else { return false };
+    if client.has_cluster_secret {
+        return true;
+    }
+
+    let request = question(client, parts, area, None);
+    matches!(decision(front.connect(0, &request).await).await, Decision::Approved)
+}
+
 /// Authorizes a change of the cluster. It is audited before it is made, because it can close the
 /// kernel. `is_bootstrap` means that the change founds a cluster or joins one.
 pub(super) async fn authorize_change(

@@ -1,7 +1,9 @@
-//! Collects the metrics of all nodes of a cluster (ADR 121). Any node can ask, also without a leader.
+//! Collects the metrics or the settings of all nodes of a cluster (ADR 121). Any node can ask, also
+//! without a leader.
 //!
-//! A connection has one frame in each direction: the [`Detail`], and then the node's metrics.
+//! A connection has one frame in each direction: the [`Detail`], and then the node's answer.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -12,37 +14,41 @@ use futures_util::future::join_all;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::encoder::MetricsEncoder;
-use super::nodes::{NodeAnswers, NodeMetrics, measure_load};
+use super::nodes::{NodeMetrics, measure_load};
 use super::recording::Recording;
 use super::{ServerCollector, prepare};
 use crate::{ClusterFront, ServerStatus};
 use node::cluster::messages::{AdminStream, receive, send};
+use node::cluster::settings::NodeSettings;
 
-/// The metrics that a node is asked for.
+/// What a node is asked for.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(super) enum Detail {
     /// Its traffic and its resources.
     Load,
     /// All of its `/metrics`.
     All,
+    /// The settings that it must share with the others.
+    Settings,
 }
 
 impl Detail {
     /// Returns the time within which a node must answer. For all metrics, a leader asks the shards.
     fn timeout(self) -> Duration {
         match self {
-            Self::Load => Duration::from_secs(1),
+            Self::Load | Self::Settings => Duration::from_secs(1),
             Self::All => Duration::from_secs(3),
         }
     }
 }
 
-/// Makes a cluster node answer the requests of other nodes for its metrics, on a runtime.
+/// Makes a cluster node answer the requests of other nodes for its metrics and its settings.
 pub fn serve_node_metrics(status: &Arc<ServerStatus>, runtime: Handle) {
     let Some(front) = status.cluster.get() else { return };
 
@@ -53,14 +59,14 @@ pub fn serve_node_metrics(status: &Arc<ServerStatus>, runtime: Handle) {
         runtime.spawn(async move {
             let mut stream: AdminStream = Box::new(stream);
             let answered = timeout(Detail::All.timeout(), async {
-                let metrics = match receive(&mut stream).await? {
-                    Detail::Load => own_load(&status)?,
-                    Detail::All => own_metrics(&status).await,
-                };
-                send(&mut stream, &metrics).await
+                match receive(&mut stream).await? {
+                    Detail::Load => send(&mut stream, &own_load(&status)?).await,
+                    Detail::All => send(&mut stream, &own_metrics(&status).await).await,
+                    Detail::Settings => send(&mut stream, &own_settings(&status).await?).await,
+                }
             });
             if let outcome @ (Err(_) | Ok(Err(_))) = answered.await {
-                tracing::debug!(?outcome, "failed to send the metrics to another node");
+                tracing::debug!(?outcome, "failed to send the metrics or settings to another node");
             }
         });
     };
@@ -80,8 +86,39 @@ async fn own_metrics(status: &Arc<ServerStatus>) -> NodeMetrics {
     NodeMetrics { started_ms: status.started_ms, metrics }
 }
 
-/// Asks all nodes but this one at the same time.
-pub(super) async fn ask_others(front: &ClusterFront, detail: Detail) -> NodeAnswers {
+async fn own_settings(status: &ServerStatus) -> io::Result<NodeSettings> {
+    let manager = status.node().ok_or(io::ErrorKind::NotConnected)?.config.clone();
+    let reading = tokio::task::spawn_blocking(move || {
+        let mut settings = NodeSettings::new(manager.shared_settings());
+        settings.overridden = manager.current().history.values.into_keys().collect();
+        settings.other_site.clone_from(&manager.at_startup().cluster.other_site);
+        settings
+    });
+    Ok(reading.await?)
+}
+
+/// Returns the settings of each node that answers, by its name.
+pub(crate) async fn settings(
+    status: &ServerStatus,
+    front: &ClusterFront,
+) -> BTreeMap<String, NodeSettings> {
+    let own = timeout(Detail::Settings.timeout(), own_settings(status));
+    let (others, own) = tokio::join!(ask_others(front, Detail::Settings), own);
+
+    let mut settings = BTreeMap::new();
+    settings.extend(others.into_iter().filter_map(|(name, answer)| Some((name, answer.ok()?))));
+    if let Ok(Ok(own)) = own {
+        settings.insert(front.node.name().to_owned(), own);
+    }
+    settings
+}
+
+/// Asks all nodes but this one at the same time. Returns the answer of each by its name, or the
+/// reason why it has none.
+pub(super) async fn ask_others<T: DeserializeOwned>(
+    front: &ClusterFront,
+    detail: Detail,
+) -> BTreeMap<String, Result<T, String>> {
     let view = front.node.view().borrow().clone();
     let others = view.nodes.iter().filter(|node| node.name != front.node.name());
     let questions = others.map(|node| async move {
@@ -94,7 +131,11 @@ pub(super) async fn ask_others(front: &ClusterFront, detail: Detail) -> NodeAnsw
     join_all(questions).await.into_iter().collect()
 }
 
-async fn ask(front: &ClusterFront, node: &NodeView, detail: Detail) -> io::Result<NodeMetrics> {
+async fn ask<T: DeserializeOwned>(
+    front: &ClusterFront,
+    node: &NodeView,
+    detail: Detail,
+) -> io::Result<T> {
     if !node.is_online {
         return Err(io::Error::other("it is offline"));
     }
@@ -109,7 +150,7 @@ pub(crate) async fn page(status: &Arc<ServerStatus>) -> String {
     // Refresh the list of nodes first, so that one that has just joined is asked too.
     front.node.refresh_view().await;
     let (mut answers, local_metrics) =
-        tokio::join!(ask_others(front, Detail::All), own_metrics(status));
+        tokio::join!(ask_others::<NodeMetrics>(front, Detail::All), own_metrics(status));
     answers.insert(front.node.name().to_owned(), Ok(local_metrics));
 
     let mut combined = Recording::default();

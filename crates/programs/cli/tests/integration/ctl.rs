@@ -357,7 +357,8 @@ fn doctor_names_target_of_each_problem() {
         robust_disk_free_bytes 1024\nrobust_disk_size_bytes 102400\n\
         robust_storage_sync_seconds_bucket{le=\"0.5\"} 1\n";
     let users = r#"{"items":[]}"#;
-    let responses = [VERSION, r#"{"status":"ready"}"#, "", metrics, users];
+    let cluster = "{}";
+    let responses = [VERSION, r#"{"status":"ready"}"#, "", cluster, metrics, users];
     let (url, _) = server(responses.map(|body| (200, body)).to_vec());
     let output = TestHome::new("doctor").run(&["doctor", "-o", "json", "--url", &url]);
     assert_fails(&output, 8, &["5 problems found"]);

@@ -13,21 +13,28 @@ mod former_copy;
 mod primary;
 mod standby_node;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use admin_api::{ClusterStandby, ClusterStandbyNode, StandbyState};
 use cluster::OtherClusterDialer;
 use config::Config;
-use standby::{BoxFuture, Connection, Network};
+use standby::{BoxFuture, Connection, Inspection, Network};
 use storage::Engine;
 use tokio::runtime::{Builder, Runtime};
+
+use super::settings::NodeSettings;
 
 pub use self::primary::RunningPrimary;
 pub use self::standby_node::{RunningStandby, initialize, is_standby};
 pub use standby::{NodeStatus, State, Status};
 
 const REPLACED_FILE: &str = "replaced";
+
+/// The time within which a standby node must answer for the status of the primary cluster.
+const INSPECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The value in shard 0 with the ids of the clusters that promotions have replaced, one per line.
 const REPLACED_SITES: &str = "replaced-sites";
@@ -82,6 +89,54 @@ fn standby_addresses(config: &Config) -> Vec<String> {
 /// Fails if no standby node answers.
 pub fn status(config: &Config) -> io::Result<Status> {
     new_runtime()?.block_on(standby::status(&network(config)?, &standby_addresses(config)))
+}
+
+/// Asks the standby nodes at these addresses for their state, and for their settings by name.
+///
+/// # Errors
+///
+/// Fails if the cluster secret of this node is unreadable.
+pub async fn inspect_standby(
+    config: &Config,
+    addresses: &[String],
+) -> io::Result<(ClusterStandby, BTreeMap<String, NodeSettings>)> {
+    let network = network(config)?;
+    let Inspection { status, settings } =
+        standby::inspect(&network, addresses, INSPECTION_TIMEOUT).await;
+
+    let mut settings_by_name = BTreeMap::new();
+    for (name, encoded) in settings {
+        settings_by_name.insert(name, serde_json::from_slice(&encoded)?);
+    }
+    Ok((describe_standby(&status), settings_by_name))
+}
+
+fn describe_standby(status: &Status) -> ClusterStandby {
+    // A clock that was set back makes the lag negative.
+    let lag_ms = |node: &NodeStatus| Some(u64::try_from(node.lag_ms()?).unwrap_or(0));
+
+    let mut nodes = Vec::new();
+    for (address, answer) in &status.nodes {
+        let node = answer.as_ref().ok();
+        nodes.push(ClusterStandbyNode {
+            address: address.clone(),
+            name: node.map(|node| node.name.clone()),
+            lag_ms: node.and_then(lag_ms),
+            remaining_bytes: node.map(|node| node.remaining_bytes),
+            fault: match answer {
+                Ok(node) => node.fault.clone(),
+                Err(reason) => Some(reason.clone()),
+            },
+        });
+    }
+
+    let state = match status.state() {
+        State::Copying => StandbyState::Copying,
+        State::Following => StandbyState::Following,
+        State::Interrupted => StandbyState::Interrupted,
+        State::Promoting => StandbyState::Promoting,
+    };
+    ClusterStandby { state, lag_ms: status.majority_copy().and_then(lag_ms), nodes }
 }
 
 /// Promotes the standby cluster that a configuration belongs to, and returns the last status of the

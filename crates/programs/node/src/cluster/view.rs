@@ -251,6 +251,8 @@ pub fn describe(view: &ClusterView, local_node: &str, id: Option<String>) -> adm
         shards: view.shards.iter().map(|shard| describe_shard(view, shard)).collect(),
         critical_zones: cluster::critical_zones(view),
         catching_up: describe_catch_ups(view),
+        standby: None,
+        settings: None,
     }
 }
 

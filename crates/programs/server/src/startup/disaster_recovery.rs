@@ -5,8 +5,10 @@ use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
+use admin_http::Stage;
 use node::cluster::disaster_recovery::{RunningPrimary, RunningStandby};
 use node::os::systemd;
+use node::registry::protocols;
 use signal_hook::consts::SIGHUP;
 
 use super::signals::Signals;
@@ -24,8 +26,11 @@ pub(super) fn run_standby(
     node: &cluster::Node,
     signals: &mut Signals,
 ) -> Result<(), StartError> {
-    let running = RunningStandby::start(&server.loaded.config, server.state.clone(), node)
-        .map_err(system("failed to start the standby"))?;
+    server.status.set_stage(Stage::Standby);
+    let sections = protocols::sections(&server.protocols);
+    let running =
+        RunningStandby::start(&server.loaded.config, &sections, server.state.clone(), node)
+            .map_err(system("failed to start the standby"))?;
     tracing::info!("started standby node {}; it serves no clients", node.name());
     if wait(signals, || running.is_promoted())? {
         tracing::info!("this site has been promoted");

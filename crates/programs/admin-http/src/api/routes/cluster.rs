@@ -1,18 +1,23 @@
 //! `/cluster`: the nodes of a cluster, and operations on them. Every node answers these requests
 //! itself.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::{
-    Cluster, ClusterAddShardQuery, ClusterDrainQuery, ClusterJoin, ClusterReplace, ClusterTransfer,
+    Cluster, ClusterAddShardQuery, ClusterDrainQuery, ClusterJoin, ClusterQuery, ClusterReplace,
+    ClusterTransfer,
 };
 use axum::extract::{DefaultBodyLimit, FromRequestParts};
 use axum::http::request::Parts;
 use cluster::{Operation, OperationError};
 
 use super::prelude::*;
-use crate::ServerStatus;
-use crate::api::cluster_access::{AREA, authorize_change, authorize_read};
+use crate::api::cluster_access::{AREA, authorize_change, authorize_read, can_describe};
+use crate::metrics::collection;
+use crate::{ClusterFront, ServerStatus};
+use node::cluster::disaster_recovery::inspect_standby;
+use node::cluster::settings;
 use node::cluster::view::describe;
 
 /// Maximum size of a request, which is read before the caller is authenticated.
@@ -41,7 +46,18 @@ impl FromRequestParts<Arc<ServerStatus>> for Caller {
 /// Returns the cluster as this node sees it, also without a quorum. Like all requests under
 /// `/cluster`, it accepts the header `Cluster-Secret` instead of credentials.
 #[route(get, "/cluster", AnsweredBy::Node)]
-async fn show(Caller { status, mut parts }: Caller) -> ApiResult<Json<Cluster>> {
+async fn show(
+    Caller { status, mut parts }: Caller,
+    PlainQuery(ClusterQuery { details }): PlainQuery<ClusterQuery>,
+) -> ApiResult<Json<Cluster>> {
+    // A standby node has no users with which it could authenticate the caller.
+    if status.is_standby() {
+        return Err(HttpError::conflict("this is a standby node, which has no admin API").hint(
+            "run this command against the primary cluster, which includes its standby, or run \
+             `robust-server standby status` on this node",
+        ));
+    }
+
     let Some(front) = status.cluster.get() else {
         let cx = ApiContext::from_request_parts(&mut parts, &status).await?;
         let node = cx.require_describe(AREA)?.config.node();
@@ -54,7 +70,44 @@ async fn show(Caller { status, mut parts }: Caller) -> ApiResult<Json<Cluster>> 
     front.node.refresh_view().await;
     let view = front.node.view().borrow().clone();
     let id = Some(front.services.config.node().cluster_id.clone()).filter(|id| !id.is_empty());
-    Ok(Json(describe(&view, front.node.name(), id)))
+    let mut cluster = describe(&view, front.node.name(), id);
+    if details {
+        add_details(&mut cluster, &status, front, &parts).await?;
+    }
+    Ok(Json(cluster))
+}
+
+/// Adds the standby and the comparison of the settings, for which other nodes must be asked.
+async fn add_details(
+    cluster: &mut Cluster,
+    status: &ServerStatus,
+    front: &ClusterFront,
+    parts: &Parts,
+) -> ApiResult<()> {
+    let nodes = collection::settings(status, front).await;
+
+    // A node without storage need not know the standby, and the list of any node can be outdated.
+    let lists = nodes.values().map(|node| &node.other_site);
+    let addresses = lists.max_by_key(|list| list.len()).filter(|list| !list.is_empty());
+    let mut standby_nodes = BTreeMap::new();
+    if let Some(addresses) = addresses {
+        let inspection = inspect_standby(front.services.config.at_startup(), addresses).await;
+        let (standby, answers) = inspection.map_err(|error| {
+            HttpError::new(Code::Internal, format!("failed to ask the standby: {error}"))
+        })?;
+        cluster.standby = Some(standby);
+        standby_nodes = answers;
+    }
+
+    let mut comparison = settings::compare(&nodes, &standby_nodes);
+    let has_differences = !comparison.differences.is_empty();
+    if has_differences && !can_describe(front, parts, super::config::AREA).await {
+        for difference in &mut comparison.differences {
+            difference.variants.iter_mut().for_each(|variant| variant.value = None);
+        }
+    }
+    cluster.settings = Some(comparison);
+    Ok(())
 }
 
 /// Authorizes and runs an operation. `change` describes it for the audit log.

@@ -8,7 +8,7 @@ use config::{HistoryEntry, ReloadMode, ValueSource};
 use node::reload::{ChangeError, ConfigManager, ReloadResult};
 
 /// The area of `admin` grants.
-const AREA: &str = "config";
+pub(super) const AREA: &str = "config";
 
 define_routes!(list, change, reload, history, roll_back);
 

@@ -49,6 +49,17 @@ const CATCHING_UP: &[Column] = &[
 
 const WARNINGS: &[Column] = &[text("node"), text("warning")];
 
+const STANDBY_NODES: &[Column] = &[
+    text("address").titled("standby_node"),
+    text("name"),
+    span("lag_ms"),
+    bytes("remaining_bytes").titled("remaining"),
+    text("fault"),
+];
+
+const DIFFERENCES: &[Column] =
+    &[text("key").titled("differing_setting"), text("value"), text("nodes")];
+
 const SHARDS: &[Column] = &[
     text("shard"),
     text("state"),
@@ -66,7 +77,8 @@ const SHARDS: &[Column] = &[
 /// `ROBUST_CLUSTER_SECRET`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show the leader, the nodes and the shards, as the server sees them. It works without a quorum.
+    /// Show the nodes, the shards, the standby and the settings that differ between nodes. It works
+    /// without a quorum.
     #[command(visible_aliases = ["show", "list", "ls"])]
     Status,
     /// Found a cluster on the server, with its data. Run it once, on one node with the role meta.
@@ -140,7 +152,7 @@ impl ClusterCommand {
         let status = Resource::new(["cluster"]);
 
         match self {
-            Self::Status => show_status(cx, &status),
+            Self::Status => show_status(cx),
             Self::AddShard => add_shard(cx, &status),
             Self::RemoveShard { shard } => {
                 cx.confirm(&format!("remove shard {shard}"))?;
@@ -266,10 +278,15 @@ fn check_available(cx: &CommandContext) -> CliResult {
     Err(error)
 }
 
+/// Returns the cluster with its standby and the comparison of its settings.
+pub(super) fn fetch_details(cx: &CommandContext) -> CliResult<Value> {
+    cx.api.get(&Resource::new(["cluster"]).with("details", Some(true)))
+}
+
 /// Prints the cluster, followed by the tables of its nodes, their load, the data shards, the
-/// replicas that are catching up, and warnings.
-fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
-    let mut cluster = cx.api.get(status)?;
+/// replicas that are catching up, the standby nodes, the settings that differ, and warnings.
+fn show_status(cx: &CommandContext) -> CliResult {
+    let mut cluster = fetch_details(cx)?;
     if !cx.printer.is_table() {
         return cx.printer.one(&cluster);
     }
@@ -279,7 +296,13 @@ fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
     }
 
     let nodes = cluster["nodes"].as_array().cloned().unwrap_or_default();
+    let differences = difference_rows(&cluster["settings"]);
+    let standby = cluster.get_mut("standby").and_then(Value::as_object_mut);
+    let standby_nodes = standby.and_then(|standby| standby.remove("nodes"));
     if let Some(fields) = cluster.as_object_mut() {
+        fields.retain(|name, value| name != "standby" || !value.is_null());
+        fields.insert("settings".to_owned(), differences.into());
+        fields.insert("standby_nodes".to_owned(), standby_nodes.unwrap_or_default());
         let waits = catching_up.iter().filter_map(waiting_warning);
         let warnings = waits.chain(nodes.iter().flat_map(warnings_of));
         fields.insert("node_warnings".to_owned(), warnings.collect());
@@ -290,9 +313,34 @@ fn show_status(cx: &CommandContext, status: &Resource) -> CliResult {
         ("load", LOAD),
         ("shards", SHARDS),
         ("catching_up", CATCHING_UP),
+        ("standby_nodes", STANDBY_NODES),
+        ("settings", DIFFERENCES),
         ("node_warnings", WARNINGS),
     ];
     cx.print_with_lists(cluster, &lists)
+}
+
+/// Returns one row for each value of each setting that differs between nodes.
+fn difference_rows(settings: &Value) -> Vec<Value> {
+    let mut rows = Vec::new();
+    for difference in settings["differences"].as_array().into_iter().flatten() {
+        for variant in difference["variants"].as_array().into_iter().flatten() {
+            let value = shown_value(variant["value"].as_str());
+            rows.push(
+                json!({ "key": difference["key"], "value": value, "nodes": variant["nodes"] }),
+            );
+        }
+    }
+    rows
+}
+
+/// Returns the text for the value of a setting, which the server omits for callers without a grant.
+pub(super) fn shown_value(value: Option<&str>) -> &str {
+    match value {
+        Some("") => "empty",
+        Some(value) => value,
+        None => "hidden",
+    }
 }
 
 /// Returns the rows of the table of warnings for one node.

@@ -3,8 +3,11 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use admin_api::{ClusterSettings, ClusterStandby, SettingDifference, StandbyState};
+
+use super::cluster::{fetch_details, shown_value};
 use super::prelude::*;
-use crate::ctl::output::table::{Column, size, text};
+use crate::ctl::output::table::{Column, duration, size, text};
 use crate::ctl::prometheus::MetricsSnapshot;
 
 /// Minimum open file limit for a server with many clients.
@@ -21,6 +24,8 @@ const MAX_FSYNC_MS: f64 = 100.0;
 const MIN_CERTIFICATE_DAYS: f64 = 14.0;
 /// Maximum difference between the server's clock and the local one, in seconds.
 const MAX_SKEW_SECONDS: u64 = 5;
+/// Maximum age of the standby's copy in milliseconds, as for the alarm `standby_lag`.
+const MAX_STANDBY_LAG_MS: u64 = 30_000;
 
 const COLUMNS: &[Column] =
     &[text("check"), text("result"), text("found"), text("target"), text("advice")];
@@ -56,20 +61,35 @@ pub(crate) fn run(cx: &CommandContext) -> CliResult {
         findings.push(clock(server_time));
     }
 
+    let cluster = match fetch_details(cx) {
+        // This is a standby node, on which no other check means anything.
+        Err(error) if error.kind == ErrorClass::Conflict => return Err(error),
+        result => result,
+    };
+
     let metrics = MetricsSnapshot::fetch_cluster(cx)?;
     let nodes = metrics.nodes();
     let missing = metrics.missing_nodes();
     // Only the metrics of a cluster name their nodes.
     let is_cluster = nodes.iter().any(|(name, _)| name.is_some());
+    let mut notes = Vec::new();
     if is_cluster {
         findings.push(check_all_nodes_answer(nodes.len(), &missing));
+        match cluster {
+            Ok(cluster) => findings.extend(check_details(&cluster)?),
+            Err(error) if error.kind == ErrorClass::PermissionDenied => {
+                notes.push(unchecked_details_note());
+            }
+            Err(error) => return Err(error),
+        }
     }
     for (name, metrics) in &nodes {
         findings.extend(check_node(cx, name.as_deref(), metrics));
     }
     findings.extend(users(cx));
+    notes.extend(loopback_note(cx));
 
-    let rows: Vec<_> = findings.iter().map(Finding::to_json).chain(loopback_note(cx)).collect();
+    let rows: Vec<_> = findings.iter().map(Finding::to_json).chain(notes).collect();
     cx.printer.list(&rows, COLUMNS)?;
     match findings.iter().filter(|finding| !finding.is_ok).count() {
         0 => Ok(()),
@@ -108,6 +128,74 @@ fn check_all_nodes_answer(answered: usize, missing: &[String]) -> Finding {
         target: "all nodes answer".to_owned(),
         advice: "run `robust-ctl cluster status`; the other checks leave these nodes out",
     }
+}
+
+/// Checks the standby of a cluster, if it has one, and the settings of all nodes.
+fn check_details(cluster: &Value) -> CliResult<Vec<Finding>> {
+    let invalid = |error| CliError::local("failed to read the status of the cluster", error);
+    let standby: Option<ClusterStandby> =
+        serde_json::from_value(cluster["standby"].clone()).map_err(invalid)?;
+    let ClusterSettings { compared_nodes, differences } =
+        serde_json::from_value(cluster["settings"].clone()).map_err(invalid)?;
+
+    let mut findings = Vec::from_iter(standby.as_ref().map(check_standby));
+    let settings = |is_ok, found| Finding {
+        check: "settings",
+        is_ok,
+        found,
+        target: "equal on all nodes".to_owned(),
+        advice: "give the nodes the same value, then reload or restart them one at a time",
+    };
+    findings.extend(differences.iter().map(|it| settings(false, describe_difference(it))));
+    if differences.is_empty() {
+        findings.push(settings(true, format!("equal on {}", compared_nodes.join(", "))));
+    }
+    Ok(findings)
+}
+
+fn check_standby(standby: &ClusterStandby) -> Finding {
+    let state = match standby.state {
+        StandbyState::Copying => "copying",
+        StandbyState::Following => "following",
+        StandbyState::Interrupted => "interrupted",
+        StandbyState::Promoting => "promoting",
+    };
+    let mut parts = vec![state.to_owned()];
+    parts.extend(standby.lag_ms.map(|lag_ms| format!("{} behind", duration(lag_ms))));
+    for member in &standby.nodes {
+        let name = member.name.as_ref().unwrap_or(&member.address);
+        parts.extend(member.fault.as_ref().map(|fault| format!("{name}: {fault}")));
+    }
+
+    let is_current = standby.lag_ms.is_some_and(|lag_ms| lag_ms <= MAX_STANDBY_LAG_MS);
+    let has_fault = standby.nodes.iter().any(|member| member.fault.is_some());
+    Finding {
+        check: "standby",
+        is_ok: standby.state == StandbyState::Following && is_current && !has_fault,
+        found: parts.join("; "),
+        target: format!("following within {} s, without faults", MAX_STANDBY_LAG_MS / 1_000),
+        advice: "run `robust-ctl cluster status` and see docs/guides/deploy/standby.md",
+    }
+}
+
+fn describe_difference(difference: &SettingDifference) -> String {
+    let mut variants = Vec::new();
+    for variant in &difference.variants {
+        let value = shown_value(variant.value.as_deref());
+        variants.push(format!("{value} on {}", variant.nodes.join(", ")));
+    }
+    format!("{}: {}", difference.key, variants.join("; "))
+}
+
+/// Returns the note for a caller that can read the metrics of a cluster, but not its status.
+fn unchecked_details_note() -> Value {
+    json!({
+        "check": "settings",
+        "result": "note",
+        "found": "unknown",
+        "target": "equal on all nodes",
+        "advice": "checking the settings and the standby needs `allow describe admin cluster`",
+    })
 }
 
 fn version(cx: &CommandContext) -> CliResult<Finding> {

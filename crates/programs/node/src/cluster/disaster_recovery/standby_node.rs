@@ -11,7 +11,7 @@ use std::time::UNIX_EPOCH;
 
 use broker_api::{ShardId, Topology};
 use cluster::{Node, PeerStream, Purpose};
-use config::Config;
+use config::{Config, ProtocolSection};
 use standby::{BoxFuture, ClusterInfo, MovedLogs, Promotion, Standby, StandbyNode, StandbyOptions};
 use storage::Engine;
 use storage::replica::Replica;
@@ -25,6 +25,7 @@ use super::{
     REPLACED_FILE, REPLACED_SITES, former_copy, network, new_runtime, replaced_sites,
     standby_addresses,
 };
+use crate::cluster::settings::NodeSettings;
 use crate::cluster::view::LEADER_EPOCH;
 use crate::registry::shard_directories::{INIT_FILE, ShardDirectories};
 use crate::registry::{ServerState, conversion, engines, object_storage, protocols};
@@ -324,17 +325,24 @@ impl RunningStandby {
     /// # Errors
     ///
     /// Fails if the settings are incomplete, or if the state of the node is unreadable or in use.
-    pub fn start(config: &Config, state: Arc<ServerState>, node: &Node) -> io::Result<Self> {
+    pub fn start(
+        config: &Config,
+        sections: &[ProtocolSection],
+        state: Arc<ServerState>,
+        node: &Node,
+    ) -> io::Result<Self> {
         check_settings(config)?;
         let files = Arc::new(RealFs::open(directory(config))?);
         let runtime = new_runtime()?;
         let lock = files.lock(LOCK_FILE)?;
         let is_promoted = Arc::<AtomicBool>::default();
+        let settings = NodeSettings::new(config::shared_settings(config, sections));
 
         let standby = Arc::new(Standby::open(StandbyOptions {
             name: config.node.name.clone(),
             standby_nodes: standby_addresses(config),
             primary: config.cluster.other_site.clone(),
+            settings: serde_json::to_vec(&settings)?.into(),
             files,
             node: Arc::new(Replicas {
                 config: Arc::new(config.clone()),
