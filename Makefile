@@ -268,6 +268,7 @@ simulate: toolchain ## resilience: simulate a cluster under faults for each of t
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --standby
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --services
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --handovers
+	cargo run -q --profile simulation --locked -p simulation -- 0..100 --failovers
 	cargo run -q --profile simulation --locked -p simulation -- 0..30 --slow
 	cargo run -q --profile simulation --locked -p simulation -- 0..100 --tight
 	cargo run -q --profile simulation --locked -p simulation -- 0..120 --transfers

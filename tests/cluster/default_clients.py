@@ -65,8 +65,8 @@ def check(applications):
         wait_until(lambda one=one, count=count: one.has_received(count), f"{one.name} has {count}", TIMEOUT, 0.1)
 
 
-def mqtt_client(name):
-    client = paho.Client(paho.CallbackAPIVersion.VERSION2, name)
+def mqtt_client(name, **options):
+    client = paho.Client(paho.CallbackAPIVersion.VERSION2, name, **options)
     client.username_pw_set(USER, PASSWORD)
     return client
 
@@ -105,17 +105,23 @@ class Mqtt(Application):
 class Amqp(Application):
     """A non-durable exchange, an exclusive queue and transient messages, with confirms."""
 
+    is_durable = False
+
     def work(self, address):
         parameters = pika.ConnectionParameters(address, credentials=pika.PlainCredentials(USER, PASSWORD))
         with pika.BlockingConnection(parameters) as connection:
             channel = connection.channel()
             channel.confirm_delivery()
-            channel.exchange_declare(self.name, "fanout")
-            own_queue = channel.queue_declare("", exclusive=True).method.queue
+            channel.exchange_declare(self.name, "fanout", durable=self.is_durable)
+            if self.is_durable:
+                own_queue = channel.queue_declare(self.name, durable=True).method.queue
+            else:
+                own_queue = channel.queue_declare("", exclusive=True).method.queue
             channel.queue_bind(own_queue, self.name)
             channel.basic_consume(own_queue, self.on_message)
             for number in self.numbers():
-                channel.basic_publish(self.name, "", number)
+                properties = pika.BasicProperties(delivery_mode=2) if self.is_durable else None
+                channel.basic_publish(self.name, "", number, properties)
                 connection.sleep(INTERVAL)
 
     def on_message(self, channel, method, _properties, body):
@@ -123,20 +129,34 @@ class Amqp(Application):
         channel.basic_ack(method.delivery_tag)
 
 
+class DurableAmqp(Amqp):
+    """A durable exchange, a durable queue and persistent messages, with confirms."""
+
+    is_durable = True
+
+
 class Amqp10(Application):
     """A temporary queue."""
+
+    is_durable = False
 
     def work(self, address):
         login = {"user": USER, "password": PASSWORD, "allow_insecure_mechs": True, "allowed_mechs": "PLAIN"}
         with contextlib.closing(proton.utils.BlockingConnection(address, timeout=TIMEOUT, **login)) as connection:
-            receiver = connection.create_receiver(None, dynamic=True)
+            receiver = connection.create_receiver(self.name if self.is_durable else None, dynamic=not self.is_durable)
             sender = connection.create_sender(receiver.link.remote_source.address)
             for number in self.numbers():
-                sender.send(proton.Message(body=number.decode()))
+                sender.send(proton.Message(body=number.decode(), durable=self.is_durable))
                 time.sleep(INTERVAL)
                 while int(number) not in self.received:
                     self.received.add(int(receiver.receive().body))
                     receiver.accept()
+
+
+class DurableAmqp10(Amqp10):
+    """A durable queue and durable messages."""
+
+    is_durable = True
 
 
 class JetStream(Application):

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import re
+import signal
 import subprocess
 import time
 from pathlib import Path
@@ -24,6 +25,7 @@ GUIDE = (REPOSITORY / "docs/guides/deploy/cluster.md").read_text()
 CLOCK_OFFSETS = ["+0", "+3", "-2", "+1", "-3", "+2"]
 STEP_TIMEOUT = 180
 WILL_DELAY = 30
+FAILOVERS = 10
 # All hosts share one machine. The reference recommends a longer timeout for that.
 BUSY_MACHINE = {"ROBUST_SERVER_CLUSTER_ELECTION_TIMEOUT": "3s"}
 
@@ -67,6 +69,18 @@ class Host:
     def kill(self):
         self.process.kill()
         self.process.wait()
+
+    @contextlib.contextmanager
+    def killed(self):
+        self.kill()
+        yield
+        self.start()
+
+    @contextlib.contextmanager
+    def frozen(self):
+        self.process.send_signal(signal.SIGSTOP)
+        yield
+        self.process.send_signal(signal.SIGCONT)
 
     def run(self, script):
         """Runs shell commands on this machine, with the password as their input. Returns their output."""
@@ -218,4 +232,55 @@ def test_clients_notice_no_restart_replacement_or_growth_and_five_nodes_survive_
         deployment.check_clients()
         for host in hosts:
             deployment.connect(host)
+    assert not [log for log in tmp_path.glob("*/server.log") if "panicked" in log.read_text()]
+
+
+@contextlib.contextmanager
+def subscribed_device(name, host, returns):
+    """Connects a clean session with a will and a QoS 1 subscription, which a failover disconnects."""
+    device = clients.mqtt_client(name, reconnect_on_failure=returns)
+    device.will_set(f"wills/{name}", "offline", qos=1, retain=True)
+    subscriptions = []
+    device.on_connect = lambda *_: device.subscribe("commands", qos=1)
+    device.on_subscribe = lambda *_: subscriptions.append(name)
+    with clients.connected(device, host.host):
+        wait_until(lambda: subscriptions, f"{name} has subscribed", STEP_TIMEOUT)
+        yield
+        if returns:
+            wait_until(lambda: len(subscriptions) > 1, f"{name} returns", WILL_DELAY)
+        else:
+            wait_until(lambda: not device.is_connected(), f"{name} is disconnected", WILL_DELAY)
+
+
+def test_ten_failovers_keep_durable_amqp_clients_and_publish_only_the_wills_of_absent_devices(network, tmp_path):
+    with contextlib.ExitStack() as stack:
+        deployment = Deployment(network, tmp_path, stack)
+        leader, *others = deployment.hosts
+        for host in deployment.hosts:
+            host.close_applications()
+        for host in others:
+            host.applications = [kind(host.name, host.host) for kind in (clients.DurableAmqp, clients.DurableAmqp10)]
+
+        absent = set()
+        faults = itertools.cycle(itertools.product(others, (leader.killed, leader.frozen)))
+        for number, (host, fault) in enumerate(itertools.islice(faults, FAILOVERS)):
+            deployment.await_copies(3)
+            for shard in (1, 0):
+                deployment.operator.run(f"robust-ctl cluster transfer-leader --shard {shard} {leader.name}")
+            deployment.check_clients()
+
+            absent.add(f"wills/absent-{number}")
+            with (
+                subscribed_device(f"returning-{number}", host, returns=True),
+                subscribed_device(f"absent-{number}", host, returns=False),
+                fault(),
+            ):
+                # A Kafka client waits for a frozen broker until its request times out.
+                clients.check([one for other in others for one in other.applications])
+
+        let_time_pass(WILL_DELAY + 5, "the last will is due")
+        deployment.check_clients()
+        assert (
+            set(re.findall(r"wills/[\w-]+", str(deployment.api.all("retained")).replace("wills.", "wills/"))) == absent
+        )
     assert not [log for log in tmp_path.glob("*/server.log") if "panicked" in log.read_text()]

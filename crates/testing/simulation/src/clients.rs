@@ -4,6 +4,7 @@
 //! A function that returns `None` has lost its connection or timed out.
 
 mod amqp;
+pub(crate) mod bystanders;
 pub(crate) mod feed;
 mod kafka;
 pub(crate) mod live;
@@ -220,19 +221,25 @@ impl Client {
 
     /// Connects to a node, or to a random one, until that succeeds.
     async fn connect(&self, protocol: &'static str, node: Option<usize>) -> Socket {
-        let world = &self.world;
         loop {
-            sleep(world.millis(50..1_200)).await;
-            let (deliver, receiver) = network::inbox();
-            let node = node.unwrap_or_else(|| world.below(NODES));
-            if let Some(sender) =
-                network::connect(world, None, node, Port::Client(protocol, self.port), deliver)
-            {
-                // A patient client outlasts a failover, and the others give up in the middle of one.
-                let read_timeout = world.millis(1_000..world.choose(&[6_000, 12_000]));
-                return Socket { sender, receiver, input: BytesMut::new(), read_timeout };
+            if let Some(socket) = self.try_connect(protocol, node).await {
+                return socket;
             }
         }
+    }
+
+    /// Makes one attempt of [`Self::connect`], after a random delay.
+    async fn try_connect(&self, protocol: &'static str, node: Option<usize>) -> Option<Socket> {
+        let world = &self.world;
+        sleep(world.millis(50..1_200)).await;
+        let (deliver, receiver) = network::inbox();
+        let node = node.unwrap_or_else(|| world.below(NODES));
+        let sender =
+            network::connect(world, None, node, Port::Client(protocol, self.port), deliver)?;
+
+        // A patient client outlasts a failover, and the others give up in the middle of one.
+        let read_timeout = world.millis(1_000..world.choose(&[6_000, 12_000]));
+        Some(Socket { sender, receiver, input: BytesMut::new(), read_timeout })
     }
 
     /// Waits for a random time below a limit, and for ever once the writers have to stop.

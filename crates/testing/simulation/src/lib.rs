@@ -12,6 +12,7 @@
 //! faults     the injected faults
 //! slow_nodes disks and links that stay slow
 //! handovers  planned changes of leaders
+//! failovers  one failure or planned stop of a leader at a time
 //! transfers  the loss of the leader at each step of a transfer
 //! catch_up   the check that all replicas are in sync after the faults
 //! damage     flipped bits, and the check of their repair
@@ -54,6 +55,7 @@ mod damage;
 mod direct_routes;
 mod disk;
 mod disk_space;
+mod failovers;
 mod faults;
 mod handovers;
 mod kernel;
@@ -79,7 +81,7 @@ mod world;
 
 use allocator as _;
 pub use scenario::{
-    Report, run, run_handovers, run_promotion, run_services, run_slow_nodes, run_tight,
-    run_transfers,
+    Report, run, run_failovers, run_handovers, run_promotion, run_services, run_slow_nodes,
+    run_tight, run_transfers,
 };
 pub use world::PlantedFault;

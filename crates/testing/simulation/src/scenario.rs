@@ -14,8 +14,8 @@ use storage_journal::JournalReplica;
 use crate::clock::{Reading, wait_until};
 use crate::world::{EntryKind, NODES, PlantedFault, Process, World};
 use crate::{
-    catch_up, clients, disk, faults, handovers, limits, observer, operator, promotion, random,
-    slow_nodes, tier, transfers,
+    catch_up, clients, disk, failovers, faults, handovers, limits, observer, operator, promotion,
+    random, slow_nodes, tier, transfers,
 };
 
 /// New faults begin for this long.
@@ -111,6 +111,12 @@ pub fn run_slow_nodes(seed: u64) -> Report {
 pub fn run_handovers(seed: u64) -> Report {
     let world = World::new(seed, None);
     report(&world, || simulation::run(seed, scenario(&world, handovers::perform(&world))))
+}
+
+/// Like [`run`], with one failure or planned stop of a leader at a time instead of the random faults.
+pub fn run_failovers(seed: u64) -> Report {
+    let world = World::new(seed, None);
+    report(&world, || simulation::run(seed, scenario(&world, failovers::perform(&world, seed))))
 }
 
 /// Simulates the loss of a cluster and the promotion of its standby cluster on the calling thread.

@@ -13,6 +13,7 @@ use broker_api::{
 use bytes::{Bytes, BytesMut};
 use consensus::Leadership;
 use consensus::simulation::{elapsed, sleep};
+use driver::StoppingConnections;
 use leafnode::{Dialed, Leafnode};
 use shard_client::{
     Client, Gateway, HandoverStep, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
@@ -53,6 +54,8 @@ struct Connection {
     input: BytesMut,
     is_input_paused: bool,
     are_deliveries_paused: bool,
+    /// The number of requests that await a reply.
+    in_flight: u32,
 }
 
 pub(crate) struct Worker {
@@ -69,6 +72,10 @@ pub(crate) struct Worker {
     leaderships: PerShard<Option<Leadership>>,
     /// The step of a handover that is in progress, and the sender whose drop reports its end.
     handovers: PerShard<Option<(HandoverStep, UnboundedSender<()>)>>,
+    stopping: StoppingConnections,
+    is_draining: bool,
+    /// The sender whose drop reports that all sessions have been told of the shutdown.
+    drained: Option<UnboundedSender<()>>,
     next_dial: PerShard<Duration>,
     /// The last time at which each shard was available.
     available_at: PerShard<Duration>,
@@ -102,6 +109,9 @@ impl Worker {
             shard_conns: BTreeMap::new(),
             leaderships: PerShard::default(),
             handovers: PerShard::default(),
+            stopping: StoppingConnections::default(),
+            is_draining: false,
+            drained: None,
             next_dial: PerShard::default(),
             available_at: PerShard::default(),
             resumed: 0,
@@ -130,6 +140,7 @@ impl Worker {
                 next = events.try_recv().ok();
             }
             self.expire_sessions();
+            self.end_stopped_connections();
             self.process.world.shards().for_each(|shard| self.find_leader(shard));
             self.finish_iteration();
             self.record_outages();
@@ -181,6 +192,7 @@ impl Worker {
                 let shard_conn = self.router.accept_peer(now, &node_name(node));
                 self.shard_conns.insert(stream, (shard_conn, socket));
             }
+            WorkerEvent::Accepted(_, Port::Client(..), _) if self.is_draining => {}
             WorkerEvent::Accepted(stream, Port::Client(protocol, port), socket) => {
                 self.accept(stream, protocol, port, socket);
             }
@@ -203,6 +215,11 @@ impl Worker {
             WorkerEvent::Handover(shard, step, done) => {
                 self.router.start_handover_step(shard, step);
                 self.handovers[shard] = Some((step, done));
+            }
+            WorkerEvent::Drain(done) => {
+                self.is_draining = true;
+                self.drained = Some(done);
+                self.connections.keys().for_each(|conn| sink.notice(*conn, Notice::Draining));
             }
             WorkerEvent::Confirmed(_, _, false)
                 if self.process.world.planted == Some(PlantedFault::IgnoredEpochEnd) => {}
@@ -266,6 +283,7 @@ impl Worker {
             input: BytesMut::new(),
             is_input_paused: false,
             are_deliveries_paused: false,
+            in_flight: 0,
         };
         self.connections.insert(conn, connection);
         self.feed(conn, Some(Input::Opened));
@@ -282,7 +300,7 @@ impl Worker {
         let Some((&conn, connection)) = found else { return };
         let Some(data) = data else { return self.close(conn) };
         connection.input.extend_from_slice(&data);
-        if !connection.is_input_paused {
+        if !connection.is_input_paused && !self.stopping.contains(conn.slot) {
             self.feed(conn, None);
         }
     }
@@ -291,6 +309,16 @@ impl Worker {
     fn feed(&mut self, conn: ConnId, input: Option<Input<'_>>) {
         let Some(connection) = self.connections.get_mut(&conn) else { return };
         let now = self.now;
+        if let Some(Input::Reply(id, _)) = &input {
+            connection.in_flight -= 1;
+            self.stopping.on_reply(conn.slot, *id);
+        }
+        if matches!(input, Some(Input::Notice(Notice::Draining)))
+            && !self.stopping.admit_notice(now.instant, conn.slot)
+        {
+            return;
+        }
+
         let mut out = Outbox::new();
         let was_paused = connection.is_input_paused;
         let result = match input {
@@ -307,17 +335,22 @@ impl Worker {
             self.router.set_paused(now, conn, is_paused, &mut self.sink);
         }
         for (id, request) in out.requests {
+            if let Some(id) = id {
+                connection.in_flight += 1;
+                self.stopping.on_request(conn.slot, id, &request);
+            }
             self.router.request(now, conn, id, request, &mut self.sink);
         }
         if result.is_err() {
             self.close(conn);
-        } else if has_resumed {
+        } else if has_resumed && !self.stopping.contains(conn.slot) {
             self.feed(conn, None);
         }
     }
 
     fn close(&mut self, conn: ConnId) {
         let Some(mut connection) = self.connections.remove(&conn) else { return };
+        self.stopping.remove(conn.slot);
         let mut out = Outbox::new();
         let _ = connection.session.handle(self.now, Input::End, &mut out);
         for (_, request) in out.requests {
@@ -349,6 +382,19 @@ impl Worker {
         let due = self.connections.iter().filter(|(_, connection)| is_due(connection));
         for conn in due.map(|(conn, _)| *conn).collect::<Vec<_>>() {
             self.feed(conn, Some(Input::Timeout));
+        }
+    }
+
+    fn end_stopped_connections(&mut self) {
+        let find = |slot| {
+            let found = self.connections.iter().find(|(conn, _)| conn.slot == slot);
+            found.expect("a closed connection does not stop")
+        };
+        for slot in self.stopping.take_due(self.now.instant, |slot| find(slot).1.in_flight) {
+            self.sink.notice(*find(slot).0, Notice::Draining);
+        }
+        if self.stopping.is_empty() {
+            self.drained = None;
         }
     }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use consensus::simulation::{Task, elapsed, sleep};
 use consensus::{Leadership, NodeId, Shard};
 use driver::{ExternalWorkers, LocalClients, RouterInput};
-use history::Event;
+use history::{Event, MessageId};
 use leafnode::{Dialed, Leafnode};
 use shard_client::Output;
 use storage_journal::JournalReplica;
@@ -148,6 +148,8 @@ pub(crate) enum WorkerEvent {
     Confirmed(ShardId, u64, bool),
     /// Starts a step of a handover. The worker drops the sender when it has completed the step.
     Handover(ShardId, shard_client::HandoverStep, UnboundedSender<()>),
+    /// Starts the shutdown. The worker drops the sender when it has told all its sessions.
+    Drain(UnboundedSender<()>),
 }
 
 /// The queues of the workers and the local clients of a process. Each keeps the order of its events.
@@ -265,6 +267,20 @@ pub(crate) struct Replica {
     pub(crate) epoch: Option<u64>,
 }
 
+/// A failure or a planned stop of one machine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Disruption {
+    pub(crate) is_planned: bool,
+    /// The time of its end, or the largest time while it lasts.
+    pub(crate) until: Duration,
+}
+
+impl Disruption {
+    pub(crate) fn has_ended(self) -> bool {
+        self.until != Duration::MAX
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Machine {
     pub(crate) replicas: PerShard<Replica>,
@@ -274,6 +290,8 @@ pub(crate) struct Machine {
     pub(crate) tasks: Vec<Task>,
     pub(crate) is_off: bool,
     pub(crate) is_paused: bool,
+    /// The latest fault, in a run that has only one at a time.
+    pub(crate) disruption: Option<Disruption>,
     /// `true` while an injected fault explains errors of the disk.
     pub(crate) is_disk_faulty: bool,
     /// `true` while the server starts without the `meta` role.
@@ -342,6 +360,8 @@ pub(crate) struct State {
     pub(crate) trigger: Option<Trigger>,
     /// `true` while no replica answers a request for records.
     pub(crate) withholds_records: bool,
+    /// The AMQP messages that a node may have repeated, so that their queue can have them twice.
+    pub(crate) repeated_publishes: BTreeSet<MessageId>,
     /// `true` while leaders change only by planned handovers.
     pub(crate) has_only_handovers: bool,
     /// `true` while an operator takes a node or its role away, which can leave a shard with two voters.
@@ -397,6 +417,7 @@ impl World {
             tight_node: None,
             trigger: None,
             withholds_records: false,
+            repeated_publishes: BTreeSet::new(),
             has_only_handovers: false,
             is_node_leaving: false,
             is_healed: false,

@@ -3,7 +3,8 @@
 
 use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
 use simulation::{
-    PlantedFault, run, run_handovers, run_promotion, run_services, run_tight, run_transfers,
+    PlantedFault, run, run_failovers, run_handovers, run_promotion, run_services, run_tight,
+    run_transfers,
 };
 
 /// The situations that the seeds must reach.
@@ -94,6 +95,12 @@ fn promotion_keeps_the_writes_up_to_its_point() {
 #[test]
 fn planned_handovers_disconnect_nobody() {
     assert_eq!(run_handovers(0).findings(), [""; 0]);
+}
+
+/// `make simulate` runs more seeds.
+#[test]
+fn clients_of_other_nodes_continue_through_failovers_and_planned_stops() {
+    assert_eq!(run_failovers(0).findings(), [""; 0]);
 }
 
 /// `make simulate` runs more seeds.

@@ -340,6 +340,29 @@ impl SeenWills {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<Bytes>> {
         self.0.lock().expect("no task panics under this lock")
     }
+
+    /// Waits until one of these wills has been published, and returns it.
+    pub(super) async fn await_any(&self, wills: &[String]) -> String {
+        loop {
+            if let Some(will) = wills.iter().find(|will| self.lock().contains(will.as_bytes())) {
+                return will.clone();
+            }
+            sleep(Duration::from_millis(500)).await;
+        }
+    }
+}
+
+/// Logs in with a will that [`watch_wills`] gets.
+pub(super) async fn connect_with_will(
+    client: &Client,
+    socket: &mut Socket,
+    flags: u8,
+    will: &str,
+) -> Option<()> {
+    let header = [4, WILL_QOS_1 | flags, 0, 0];
+    let id = string(&client.name);
+    send(socket, CONNECT, &[&string("MQTT"), &header, &id, &string("wills"), &string(will)]);
+    expect(socket, CONNACK).await.filter(|answer| answer[1] == 0).map(drop)
 }
 
 /// Collects the wills in a durable session.
@@ -368,12 +391,8 @@ pub(super) async fn stay_online(client: Client, wills: SeenWills) {
 async fn use_connection_with_will(client: &Client, wills: &SeenWills) -> Option<()> {
     let mut socket = client.connect("mqtt", None).await;
     let will = client.world.next_id().to_string();
-    let flags = WILL_QOS_1 | client.world.choose(&[0, CLEAN]);
+    connect_with_will(client, &mut socket, client.world.choose(&[0, CLEAN]), &will).await?;
     let topic = string(&client.name);
-    let protocol = string("MQTT");
-    let will_topic = string("wills");
-    send(&socket, CONNECT, &[&protocol, &[4, flags, 0, 0], &topic, &will_topic, &string(&will)]);
-    expect(&mut socket, CONNACK).await.filter(|answer| answer[1] == 0)?;
     send(&socket, SUBSCRIBE, &[&ID, &topic, &[0]]);
     expect(&mut socket, SUBACK).await.filter(|answer| answer[2] == 0)?;
     let mut missed = 0;

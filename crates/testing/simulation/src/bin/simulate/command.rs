@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--tight|--transfers] [--break-rule 1|3|4|6|relay|clock]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--failovers|--tight|--transfers] [--break-rule 1|3|4|6|relay|clock]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
@@ -20,6 +20,7 @@ const USAGE: &str =
   --services    run mailboxes and edge sync
   --slow        keep the disks or the links slow, on all nodes and then on a leader
   --handovers   inject no faults, and check that planned handovers disconnect nobody
+  --failovers   kill, pause and stop the leader, and check what the clients of other nodes see
   --tight       give one machine a very small disk or very slow links
   --transfers   remove a leader for good while a replica catches up
   --break-rule  plant a fault, which the checks should detect";
@@ -32,6 +33,7 @@ enum Scenario {
     Services,
     SlowNodes,
     Handovers,
+    Failovers,
     Tight,
     Transfers,
 }
@@ -56,6 +58,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
             "--services" => options.scenario = Scenario::Services,
             "--slow" => options.scenario = Scenario::SlowNodes,
             "--handovers" => options.scenario = Scenario::Handovers,
+            "--failovers" => options.scenario = Scenario::Failovers,
             "--tight" => options.scenario = Scenario::Tight,
             "--transfers" => options.scenario = Scenario::Transfers,
             "--replay" => options.replays = true,
@@ -89,6 +92,7 @@ fn simulate(options: &Options) -> io::Result<usize> {
             Scenario::Services => simulation::run_services(seed, options.planted),
             Scenario::SlowNodes => simulation::run_slow_nodes(seed),
             Scenario::Handovers => simulation::run_handovers(seed),
+            Scenario::Failovers => simulation::run_failovers(seed),
             Scenario::Tight => simulation::run_tight(seed),
             Scenario::Transfers => simulation::run_transfers(seed),
             Scenario::Protocols => simulation::run(seed, options.planted),
