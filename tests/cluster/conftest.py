@@ -3,6 +3,7 @@
 import pytest
 
 from harness.cluster import Cluster
+from installation import Installation
 from network import REMOTE_CLIENTS, NamespacesUnavailable, Network
 
 
@@ -37,6 +38,13 @@ def sharded(tmp_path):
             cluster.close()
             raise
         yield cluster
+
+
+@pytest.fixture(params=[1, 3], ids=["single", "cluster"])
+def installation(request, tmp_path):
+    """A single server, and in a second run three nodes. The test starts them."""
+    with Installation(tmp_path, request.param) as installation:
+        yield installation
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ import operations
 from harness import mqtt
 from harness.cluster import SECRET, SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
+from harness.runbook import remedy
 from harness.server import preloaded, run_cli
 from harness.waiting import let_time_pass, wait_until
 from network import REMOTE_CLIENTS
@@ -255,5 +256,11 @@ def test_node_with_a_slow_disk_leads_nothing_until_it_has_recovered(sharded, tmp
     let_time_pass(40, "the balancer would have moved a leader")
     assert not leads() and [shard["term"] for shard in sharded.shards()] == terms
 
-    flag.unlink()
-    wait_until(lambda: other.metric(alarm) == 0 and leads(), "the node has recovered", 120, 0.5)
+    with remedy(other, "RobustSlowNode", seconds=120) as entry:
+        assert "slow" in entry.run("robust-ctl cluster status")
+        with mqtt.Client(slow.address("mqtt")) as client:
+            entry.run("robust-ctl cluster drain NODE", NODE=slow.name)
+            client.ended.get(timeout=SETTLE_TIMEOUT)
+        flag.unlink()
+    other.operate(f"/nodes/{slow.name}/resume")
+    wait_until(leads, "the node leads again", 120, 0.5)

@@ -13,6 +13,8 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.ctl import Ctl
 from harness.erasure import write_topic
+from harness.runbook import remedy
+from harness.server import run_cli
 from harness.servers import ADMIN_PASSWORD
 from harness.waiting import let_time_pass, wait_until
 
@@ -193,7 +195,8 @@ def test_command_in_the_fault_gives_up_what_no_replica_can_read(found, tmp_path,
     assert number in lost and len(lost) < 5
     ctl = Ctl(tmp_path, leader)
     ctl.run("setup", "--password-stdin", text=ADMIN_PASSWORD + "\n")
-    ctl.run(*shlex.split(named[3]), "-y")
+    with remedy(cluster, "RobustReplicaFault", seconds=90):
+        ctl.run(*shlex.split(named[3]), "-y")
     produce(cluster.settle(), range(COUNT, 2 * COUNT))
     # Only a flush creates this file, and a new replica votes only after a snapshot.
     wait_until(lambda: has_record(leader, COUNT + 10, "*.log"), "flushes continue", SETTLE_TIMEOUT, interval=0.2)
@@ -270,7 +273,7 @@ def test_older_copies_follow_the_node_that_knows_better(found):
     assert_readable(cluster.settle(), 10)
 
 
-def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
+def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found, tmp_path):
     cluster = found()
     old, followers = roll_back_followers(cluster)
     old.stop()
@@ -285,6 +288,28 @@ def test_dropped_data_raises_an_alarm_and_its_last_copy_is_kept(found):
         old.stop()
     assert has_record(old, 9)
     assert_readable(cluster.settle(followers), 5)
+
+    old.start()
+    with remedy(leader, "RobustReplicaFault", restarts=True):
+        old.stop()
+        saved = old.data.rename(tmp_path / "saved")
+        old.start()
+        assert_readable(cluster.settle(), 5)
+    assert_rescued(saved, tmp_path / "rescue", 10)
+
+
+def assert_rescued(saved, directory, count):
+    """Makes a separate cluster of one node from a saved data directory, and reads its records."""
+    directory.mkdir()
+    with contextlib.closing(Cluster(directory, more=SMALL_FILES)) as separate:
+        node = separate.add()
+        node.secret, node.peers = node.secret[::-1], []
+        saved.rename(node.data)
+        detached = run_cli("storage", "detach", "--data-dir", node.data)
+        assert detached.returncode == 0, detached.stderr
+        node.start()
+        separate.initialize(node)
+        assert_readable(separate.settle(), count)
 
 
 def test_quorum_on_older_copies_does_not_repeat_a_term(found):
@@ -355,12 +380,14 @@ def test_discarded_write_raises_an_alarm_only_if_other_voters_have_restarted(bri
     network.heal()
     old.start()
     assert_readable(bridged.settle(), 1)
-    alarm = 'robust_alarm{alarm="discarded_writes"}'
     if restarts_others:
-        wait_until(lambda: old.metric(alarm) == 1, "the alarm is raised", SETTLE_TIMEOUT, interval=0.2)
+        with remedy(old, "RobustDiscardedWrites", restarts=True):
+            old.stop()
+            old.start()
+            assert_readable(bridged.settle(), 1)
     else:
         let_time_pass(2, "the other voters answer")
-        assert old.metric(alarm) == 0
+        assert old.metric('robust_alarm{alarm="discarded_writes"}') == 0
 
 
 def test_replaced_replica_with_dropped_data_raises_an_alarm_and_is_kept(found):

@@ -12,6 +12,7 @@ import operations
 from harness import amqp, kafka, nats
 from harness.api import Api
 from harness.cluster import SETTLE_TIMEOUT, Cluster
+from harness.runbook import remedy
 from harness.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -174,13 +175,15 @@ def test_relay_keeps_an_amqp_transaction_and_raises_an_alarm_while_the_shard_is_
             return (waiting, leader.metric('robust_alarm{alarm="relay_backlog"}')) == (backlog, alarm)
 
         wait_until(lambda: is_reported(5, 1), "the backlog is reported", 60, interval=0.2)
-        for node in cluster.nodes:
-            node.kill()
-        replica.unlink()
-        saved.rename(replica)
-        for node in cluster.nodes:
-            node.start()
-        cluster.settle()
+        with remedy(cluster, "RobustRelayBacklog") as entry:
+            assert "shard 2" in entry.run("robust-ctl cluster status")
+            for node in cluster.nodes:
+                node.kill()
+            replica.unlink()
+            saved.rename(replica)
+            for node in cluster.nodes:
+                node.start()
+            cluster.settle()
         wait_until(lambda: read_all(cluster, "orders", 1) == [values], "the partition has the records", SETTLE_TIMEOUT)
         wait_until(lambda: is_reported(0, 0), "the backlog is gone", SETTLE_TIMEOUT, interval=0.2)
 

@@ -17,6 +17,7 @@ import workload
 from harness import kafka, rocketmq, tier
 from harness.api import Api
 from harness.ctl import Ctl
+from harness.runbook import remedy
 from harness.s3 import to_toml
 from harness.server import run_cli
 from harness.waiting import wait_until
@@ -261,18 +262,17 @@ def test_standby_catches_up_after_an_outage_and_takes_over_the_objects(start, tm
     more = to_toml(tier.SMALL | {"tier.url": f"file://{bucket}"})
     sites = start(1, 1, more=more, settings={"retained_log_bytes": "1MiB"})
     old, new = sites.nodes
-    alarm = 'robust_alarm{alarm="standby_lag"}'
     new.kill()
     tier.create_stream(old, "events")
     writer = tier.Writer(old, "events")
     writer.write(512)
-    wait_until(lambda: old.metric(alarm) == 1, "the alarm is raised", 45, interval=1)
-    assert old.metric("robust_storage_tier_evicted_bytes_total") > 0
-    copies = new.log().count("receiving a snapshot")
-    new.start()
-    sites.await_copy()
-    assert new.log().count("receiving a snapshot") > copies
-    wait_until(lambda: old.metric(alarm) == 0, "the alarm is cleared")
+    with remedy(old, "RobustStandbyLag", seconds=45) as entry:
+        assert old.metric("robust_storage_tier_evicted_bytes_total") > 0
+        copies = new.log().count("receiving a snapshot")
+        new.start()
+        sites.await_copy()
+        assert new.log().count("receiving a snapshot") > copies
+        assert "following" in entry.run("robust-server standby status", "--config", new.config)
 
     # The old site uploads objects that the standby does not know, and later finds the fence.
     sites.connect(False)

@@ -17,12 +17,11 @@ from harness.certificates import CertificateAuthority
 from harness.config import render
 from harness.ctl import Ctl
 from harness.paths import ROOT
+from harness.runbook import RULES, alert_expressions, entries, untested
 from harness.server import Server, binary, plain_environment, run_cli
 from harness.waiting import let_time_pass, wait_until
 from test_metrics import families
 
-RULES = ROOT / "ops/prometheus/robust.rules.yml"
-RUNBOOK = ROOT / "docs/guides/monitor/runbook.md"
 DASHBOARDS = sorted((ROOT / "ops/grafana").glob("*.json"))
 SERIES = re.compile(r"\b(robust_[a-z0-9_]+)(?:\{([^}]*)\})?")
 MATCHER = re.compile(r'(\w+)="([^"]*)"')
@@ -65,13 +64,35 @@ def test_dashboards_match_generator(tmp_path):
 def test_alerts_use_existing_series_and_have_runbook_sections(robustmq):
     page = robustmq.http("/metrics")[1]
     text = RULES.read_text()
-    alerts = re.findall(r"- alert: (\w+)\n\s+expr: (.*)\n", text)
+    alerts = alert_expressions()
     assert len(alerts) > 10
-    titles = re.findall(r"^## (\w+)$", RUNBOOK.read_text(), re.MULTILINE)
-    assert titles == [name for name, _ in alerts], "the runbook needs one section per alert, in the same order"
-    for name, expression in alerts:
+    assert list(entries()) == list(alerts), "the runbook needs one section per alert, in the same order"
+    for name, expression in alerts.items():
         check(page, expression)
         assert f"runbook.md#{name.lower()}\n" in text
+
+    alarms = set(re.findall(r'^robust_alarm\{alarm="(\w+)"', page, re.MULTILINE))
+    assert alarms == set(re.findall(r'robust_alarm\{alarm="(\w+)"', text)), "each alarm needs an alert"
+
+
+def test_every_alert_has_a_tested_remedy_or_gives_the_reason():
+    paths = [*(ROOT / "tests/cluster").glob("test_*.py"), *(ROOT / "tests/interop").rglob("test_*.py")]
+    sources = [path.read_text() for path in paths]
+    assert untested(entries(), [source for source in sources if "remedy(" in source]) == []
+
+
+@pytest.mark.parametrize(
+    ("entry", "source", "problem"),
+    [
+        ("Restart it.", "# with remedy(server, 'A'): pass", "A has no tested remedy"),
+        ("Run `robust-ctl disk`.", "with remedy(server, 'A') as entry: pass", "no test of A runs `robust-ctl disk`"),
+        ("No test covers this remedy, because it is manual.", "with remedy(server, 'A'): pass", "A has a test, but"),
+        ("No test covers this remedy, because it is manual.", "with remedy(server, 'B'): pass", "B has a test, but"),
+    ],
+)
+def test_difference_between_the_runbook_and_its_tests_is_found(entry, source, problem):
+    (found,) = untested({"A": entry}, [source])
+    assert found.startswith(problem)
 
 
 def test_alert_rules_pass_promtool():

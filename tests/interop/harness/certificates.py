@@ -34,18 +34,18 @@ class CertificateAuthority:
         context.load_cert_chain(*self.sign("https", "localhost", f"IP:{server.server_address[0]}"))
         server.socket = context.wrap_socket(server.socket, server_side=True)
 
-    def sign(self, name, common, *names, organization=None):
+    def sign(self, name, common, *names, organization=None, days=30):
         """Issues a certificate for `names` (such as `DNS:localhost`). Returns the certificate and key paths."""
         subject = f"/CN={common}" + (f"/O={organization}" if organization else "")
         more = ["basicConstraints=CA:FALSE"]
         if names:
             more.append("subjectAltName=" + ",".join(names))
-        return self._make(name, subject, more, "-CA", self.ca, "-CAkey", self.directory / "ca.key")
+        return self._make(name, subject, more, "-CA", self.ca, "-CAkey", self.directory / "ca.key", days=days)
 
-    def _make(self, name, subject, extensions, *more):
+    def _make(self, name, subject, extensions, *more, days=30):
         certificate, key = self.directory / f"{name}.pem", self.directory / f"{name}.key"
         added = [word for extension in extensions for word in ("-addext", extension)]
-        command = ["openssl", "req", "-x509", "-days", "30", "-subj", subject, *KEY, *added, *more]
+        command = ["openssl", "req", "-x509", "-days", str(days), "-subj", subject, *KEY, *added, *more]
         command += ["-keyout", key, "-out", certificate]
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=20)
         assert done.returncode == 0, done.stderr

@@ -11,6 +11,7 @@ from harness.api import Api
 from harness.ctl import Ctl
 from harness.mqtt import Client
 from harness.populated import uses_other_engine
+from harness.runbook import remedy
 from harness.server import Server, run_cli, shifted_clock
 from harness.waiting import let_time_pass, wait_until
 
@@ -18,6 +19,7 @@ pytestmark = pytest.mark.skipif(uses_other_engine(), reason="only the journal en
 
 SESSION = {"client_id": "uplink", "clean": False, "expiry": 14 * 86_400}
 PASSWORD = "only-for-this-test"
+LOGIN = {"user": "admin", "password": PASSWORD}
 SMALL_WAL = '[storage]\nsegment_bytes = "1MiB"\nflush_threshold_segments = 2\n'
 
 
@@ -96,9 +98,30 @@ def test_readers_skip_damaged_block_and_alarm_lasts_until_cleared(start):
     assert f"robust_storage_lost_offsets {len(lost)}" in server.http("/metrics")[1]
     assert [(one["first_offset"], one["last_offset"]) for one in ctl.json("damage", "list")] == [(lost[0], lost[-1])]
     wait_until(lambda: list(server.data.glob("*.damaged")), "the file is rewritten")
-    ctl.run("damage", "clear", "-y")
-    wait_until(lambda: not alarm(api, "storage_damage"), "the alarm is cleared")
+    with remedy(server, "RobustStorageDamage", LOGIN) as entry:
+        assert "_default" in entry.run("robust-ctl damage list")
+        assert "admin" in entry.run("robust-ctl user list") and "admin" in entry.run("robust-ctl role list")
+        entry.run("robust-ctl damage clear")
     assert not list(server.data.glob("*damage*"))
+
+
+def test_further_damage_that_prevents_the_start_is_repaired_and_cleared(start):
+    server = start()
+    publish(server, 50)
+    server.stop()
+    flip(server, "*.seg", b"READING-025")
+    server.start({"ROBUST_SERVER_STORAGE_REPAIR_AT_STARTUP": "true"})
+    administrator(server)
+
+    with remedy(server, "RobustStorageDamage", LOGIN) as entry:
+        publish(server, 60)
+        server.stop()
+        flip(server, "*.seg", b"READING-055")
+        assert run_cli("start", "--config", server.config).returncode != 0
+        entry.run("robust-server storage repair", "--config", server.config)
+        server.start()
+        entry.run("robust-ctl damage clear")
+    assert len(receive(server, 59)) == 49 + 59
 
 
 def test_dump_continues_after_a_damaged_block(start):
@@ -134,8 +157,8 @@ def test_queue_skips_damaged_message(start):
     assert "offsets 5 to 5 of " in wait_until(lambda: alarm(Api(server), "storage_damage"), "the alarm is raised")
 
 
-@pytest.mark.parametrize("remedy", ["command", "profile"])
-def test_server_starts_after_flipped_bit_in_wal(start, remedy):
+@pytest.mark.parametrize("repair", ["command", "profile"])
+def test_server_starts_after_flipped_bit_in_wal(start, repair):
     server = start()
     publish(server, 50)
     server.stop()
@@ -143,10 +166,10 @@ def test_server_starts_after_flipped_bit_in_wal(start, remedy):
     refused = run_cli("start", "--config", server.config)
     assert refused.returncode != 0 and "robust-server storage repair" in refused.stderr
     named = "offsets 25 to 25 of stream _default partition"
-    if remedy == "command":
+    if repair == "command":
         repaired = run_cli("storage", "repair", "--config", server.config)
         assert repaired.returncode == 0 and named in repaired.stdout, repaired
-    server.start({"ROBUST_SERVER_PROFILE": "edge"} if remedy == "profile" else {})
+    server.start({"ROBUST_SERVER_PROFILE": "edge"} if repair == "profile" else {})
     assert receive(server, 49) == [number for number in range(50) if number != 25]
     assert named in wait_until(lambda: alarm(Api(server), "storage_damage"), "the alarm is raised")
 

@@ -20,6 +20,7 @@ from harness.config import render
 from harness.ctl import Ctl
 from harness.mqtt import Client
 from harness.populated import uses_other_engine
+from harness.runbook import remedy
 from harness.s3 import S3, to_toml
 from harness.search import find
 from harness.server import Server, run_cli
@@ -404,10 +405,11 @@ def test_objects_are_encrypted_and_keys_rotate(s3, tiered):
     with kafka.RawClient(server.address("kafka")) as wire:
         assert kafka.fetch(wire, "events", wait_ms=30_000).error_code == 56
     assert "previous_encryption_keys" in Api(server).get("storage")["tier"]["fault"]
-    restart_with(server, {"object_store.previous_encryption_keys": KEY})
-    writer.write(COUNT)
-    await_eviction(server)
-    check_kafka(server, "events", 2 * COUNT)
+    with remedy(server, "RobustObjectTier"):
+        restart_with(server, {"object_store.previous_encryption_keys": KEY})
+        writer.write(COUNT)
+        await_eviction(server)
+        check_kafka(server, "events", 2 * COUNT)
     contents = [s3.get(key) for key in objects(s3, server)]
     assert len({content[:4] for content in contents}) == 2
     assert not any(tier.MARKER in expand(content) for content in contents)

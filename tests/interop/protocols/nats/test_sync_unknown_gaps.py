@@ -7,10 +7,11 @@ from test_jetstream_sources import Streams
 from test_sync import await_site
 from test_sync_gaps import await_last, restore
 from test_sync_losses import lose, needs_repair, reboot
-from test_sync_recovery import EXTERNAL, await_alarm
+from test_sync_recovery import EXTERNAL
 
 from harness.api import Api
 from harness.ctl import Ctl
+from harness.runbook import remedy
 from harness.sync import Network
 from harness.tasks import stream
 from harness.waiting import wait_until
@@ -82,7 +83,16 @@ def test_power_loss_raises_the_alarm_for_an_async_stream_without_readers(network
         Streams(site).publish(subject, "last")
         site.kill()
         reboot(site)
-    await_alarm(site, "unknown_gaps")
+
+    with remedy(site, "RobustUnknownGaps", restarts=True) as entry:
+        entry.run("robust-ctl stream delete", "S")
+        site.stop()
+        site.more = site.more.replace('"async"', '"durable"')
+        site.start()
+        Streams(site).publish("S.a", "last")
+        site.kill()
+        reboot(site)
+    assert Streams(site).count("S") == 1
 
 
 def test_readers_count_the_first_gap_of_an_origin_again_after_its_restore(network):
