@@ -225,8 +225,12 @@ impl<'a> LiveHistory<'a> {
         }
 
         let all = self.subscriptions.values().flatten();
-        let mut receivers =
-            all.filter(|it| it.audience == subscription.audience && it.can_receive(message));
+        let members = all.filter(|it| it.audience == subscription.audience);
+        if members.clone().any(|member| self.may_outlast_its_end(member, message.line)) {
+            return true;
+        }
+
+        let mut receivers = members.filter(|it| it.can_receive(message));
         receivers.any(|receiver| {
             let end = match (receiver.successor_of(id), receiver.state) {
                 (Some((_, line)), _) | (None, State::Unsubscribed(line)) => line,
@@ -249,9 +253,21 @@ impl<'a> LiveHistory<'a> {
         has_arrived && self.is_interrupted(subscription.reader, last_sign..line)
     }
 
+    /// Returns `true` if the home can still choose an ended subscription in a line. An interrupted
+    /// server confirms the end without the home.
+    fn may_outlast_its_end(&self, subscription: &Subscription<'_>, line: usize) -> bool {
+        let State::Unsubscribed(end) = subscription.state else { return false };
+        let mut interruptions = self.interruptions_of(subscription.reader);
+        end < line && interruptions.any(|it| it.contains(&end) && it.contains(&line))
+    }
+
     /// Returns `true` if the server of a client was interrupted in one of these lines.
     fn is_interrupted(&self, client: &str, lines: Range<usize>) -> bool {
+        self.interruptions_of(client).any(|it| it.start < lines.end && lines.start < it.end)
+    }
+
+    fn interruptions_of(&self, client: &str) -> impl Iterator<Item = &Range<usize>> {
         let all = self.servers.get(client).and_then(|server| self.interruptions.get(server));
-        all.into_iter().flatten().any(|it| it.start < lines.end && lines.start < it.end)
+        all.into_iter().flatten()
     }
 }

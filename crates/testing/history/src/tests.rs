@@ -334,6 +334,12 @@ fn group_can_lose_the_messages_of_a_failed_member() {
 }
 
 #[test]
+fn group_can_lose_messages_to_a_member_that_has_left_during_an_interruption() {
+    assert_eq!(violations_in(LIVE, &[("a4", "", "")]), [NoLoss]);
+    assert_eq!(violations_in(LIVE, &[("a4", "", ""), ("late", "unused", "of b")]), []);
+}
+
+#[test]
 fn live_message_after_the_end_of_a_subscription_is_phantom() {
     assert_eq!(violations_in(LIVE, &[("a4", r#""a""#, r#""b""#)]), [NoLoss, NoPhantom]);
 }
