@@ -400,8 +400,8 @@ def fill_disks(site, node, bulk):
         site.network.drop(each, node)
     add_ballast(others)
     write_both(site, bulk, lambda: False)
-    # One of them may have freed dead records meanwhile.
-    add_ballast(others)
+    # Each node may have freed dead records meanwhile.
+    add_ballast(site.nodes)
 
     is_behind = not site.is_replica_in_sync(node)
     are_full = all(is_full(each) or site.disk(each).free_bytes() < 2 * MEGABYTE for each in site.nodes)
