@@ -54,6 +54,10 @@ def test_leader_that_loses_packets_hands_over_and_raises_the_alarm(voters, netwo
 
     assert publish(others[0], HANDOVER_LIMIT, has_handed_over), voters.log()
     assert "because this node is slow: its links took" in leader.log()
+
+    # Each change of the leader of shard 0 interrupts the alarm.
+    wait_until(lambda: leader.log().count("stopped leading") == 2, "shard 0 has moved too", 2 * HANDOVER_LIMIT, 0.5)
+    wait_until(lambda: others[0].status()["leader"] in [it.name for it in others], "shard 0 has a leader", 30, 0.5)
     wait_until(lambda: others[0].metric(ALARM) == 1, "the alarm is raised", SETTLE_TIMEOUT, 0.5)
 
     # The node has no commits any more. Its recovery would take 30 seconds if only those showed the loss.
