@@ -36,6 +36,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use storage::compression::transit::Selection;
 use storage::replica::{
     Completeness, Entry, EntryId, PlannedGroup, Proposer, RecordFetch, RecordSink, RecordsReply,
     RecordsRequest, Replica, ReplicaCallback, ReplicaClocks, ReplicaError, ReplicaHealth,
@@ -50,7 +51,7 @@ use self::worker::{Executor, Threading, Worker};
 use crate::catch_up::Request;
 use crate::engine::{JournalEngine, lock_mutex};
 use crate::format::codec::FieldReader;
-use crate::format::raft::ContentHeader;
+use crate::format::raft::{ContentHeader, select_records};
 use crate::fs::vfs::Vfs;
 use crate::leader::{EpochStart, Leader};
 use crate::open::OpenError;
@@ -317,6 +318,10 @@ impl Replica for JournalReplica {
 
     fn adds_data(&self, group: &PlannedGroup) -> bool {
         !ContentHeader::decode(&group.content).is_ok_and(|header| header.is_control)
+    }
+
+    fn compressible_parts(&self, group: &PlannedGroup) -> Selection {
+        select_records(&group.content)
     }
 
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>) {

@@ -21,6 +21,7 @@ use bytes::Bytes;
 
 pub use self::fetch::{RecordFetch, RecordRange, RecordsReply, RecordsRequest};
 use crate::engine::{Damage, Engine, EngineStats};
+use crate::format::compression::transit::Selection;
 
 /// The position of an entry in the log, and the leader that has created it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, wire::Wire)]
@@ -266,6 +267,10 @@ pub trait Replica: RecordSink + fmt::Debug {
 
     /// Returns `true` unless a group only frees space.
     fn adds_data(&self, group: &PlannedGroup) -> bool;
+
+    /// Selects the parts of a group's content that may be compressed for another node: its records.
+    /// It never selects a row, because rows can hold secrets.
+    fn compressible_parts(&self, group: &PlannedGroup) -> Selection;
 
     /// Starts a copy of the applied state. It writes nothing, so it works on a full disk.
     fn export(&self, done: ReplicaCallback<Box<dyn SnapshotSource>>);

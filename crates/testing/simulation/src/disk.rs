@@ -9,6 +9,7 @@ use std::time::Duration;
 use broker_api::ShardId;
 use bytes::Bytes;
 use consensus::simulation::{elapsed, sleep};
+use storage::compression::transit::Selection;
 use storage::replica::{
     Completeness, Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordFetch, RecordSink,
     RecordsReply, RecordsRequest, Replica, ReplicaCallback, ReplicaClocks, ReplicaError,
@@ -293,6 +294,10 @@ impl Replica for SimulatedReplica {
 
     fn adds_data(&self, group: &PlannedGroup) -> bool {
         self.inner.adds_data(group)
+    }
+
+    fn compressible_parts(&self, group: &PlannedGroup) -> Selection {
+        self.inner.compressible_parts(group)
     }
 
     fn completeness(&self) -> Completeness {

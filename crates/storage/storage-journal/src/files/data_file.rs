@@ -98,7 +98,6 @@ mod verify;
 mod writer;
 
 pub(crate) use compression::{CompressedBlock, is_compressible};
-pub use compression::{compress, decompress};
 pub use extent_index::ExtentIndex;
 pub(crate) use layout::seed;
 pub use open::DataFile;

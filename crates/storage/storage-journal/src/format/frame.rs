@@ -87,6 +87,11 @@ pub fn seed(uuid: &Uuid) -> u32 {
     crc32c::crc32c(uuid)
 }
 
+/// Returns `true` if the header of an encoded frame has this kind.
+pub(crate) fn has_kind(frame: &[u8], kind: FrameKind) -> bool {
+    frame.get(8) == Some(&(kind as u8))
+}
+
 /// Rounds up to the frame alignment.
 pub(crate) fn padded(length: usize) -> usize {
     length.next_multiple_of(ALIGN)

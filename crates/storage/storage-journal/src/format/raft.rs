@@ -25,9 +25,12 @@
 //! ```
 
 use bytes::{BufMut, Bytes};
+use storage::compression::block::is_precompressed;
+use storage::compression::transit::Selection;
 use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
 
 use crate::format::codec::{EntryError, FieldReader, put_length};
+use crate::format::entry::payload_of;
 use crate::format::frame::{self, Frame, FrameError, FrameKind};
 use crate::format::group::{GroupBuilder, HEADER_BYTES, frame_starts};
 
@@ -69,6 +72,26 @@ impl ContentHeader {
         // Encoding it again also checks the version and the zeros.
         if content.starts_with(&header.encode()) { Ok(header) } else { Err(EntryError("header")) }
     }
+}
+
+/// Selects the header and the DATA frames of a planned group's content, except for the batches that
+/// their producers have compressed. Rows are in META frames.
+pub(crate) fn select_records(content: &[u8]) -> Selection {
+    let mut selection = Selection::default();
+    let Some(frames) = content.get(HEADER_BYTES..) else { return selection };
+    selection.add(0..HEADER_BYTES, 0);
+
+    let ends = frame_starts(frames).skip(1).chain([frames.len()]);
+    for (start, end) in frame_starts(frames).zip(ends) {
+        let frame = &frames[start..end];
+        if frame::has_kind(frame, FrameKind::Data)
+            && let Some(batch) = payload_of(frame)
+            && !is_precompressed(batch)
+        {
+            selection.add(HEADER_BYTES + start..HEADER_BYTES + end, batch.len());
+        }
+    }
+    selection
 }
 
 /// A change of the log other than an entry.
@@ -237,4 +260,59 @@ fn content(header: ContentHeader, frames: &[Frame]) -> Option<Bytes> {
         frame::encode(&mut out, *kind, *flags, *entries, |_| {}, |out| out.put_slice(body)).ok()?;
     }
     Some(out.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use storage::compression::block::Backoff;
+    use storage::compression::transit;
+    use storage::state::mutation::{BatchMeta, Mutation};
+    use storage::{LogId, Subjects};
+
+    use super::*;
+    use crate::format::entry::{put_batch, put_mutation};
+
+    /// Returns a group with a row between two batches that repeat a guess of its value.
+    fn group_with_row(value: &'static str) -> Bytes {
+        let meta = BatchMeta {
+            log: LogId(1),
+            base: 0,
+            last: 0,
+            max_timestamp_ms: 0,
+            appended_ms: 0,
+            is_copy: false,
+            subjects: Subjects::One(model::render::mqtt::parse(&"a".into()).unwrap()),
+            targets: Vec::new(),
+            producer: None,
+            dedup_ids: Vec::new(),
+            sizes: Vec::new(),
+        };
+        let records = "password=guess".repeat(100);
+        let batch = |out: &mut Vec<u8>| put_batch(out, &meta, |out| out.put(records.as_bytes()));
+        let row = Mutation::Row {
+            table: "rules".into(),
+            key: "secrets/a".into(),
+            value: Some(value.into()),
+        };
+
+        let mut group = GroupBuilder::new();
+        group.push(FrameKind::Data, 0, 1, |_| {}, batch).unwrap();
+        group.push(FrameKind::Meta, 0, 1, |_| {}, |out| put_mutation(out, &row)).unwrap();
+        group.push(FrameKind::Data, 0, 1, |_| {}, batch).unwrap();
+        group.into_content(&ContentHeader::default().encode())
+    }
+
+    #[test]
+    fn records_are_compressed_and_rows_are_not() {
+        let size_with = |value| {
+            let content = group_with_row(value);
+            let selection = select_records(&content);
+            let compressed =
+                transit::compress(&content, &selection, &mut Backoff::default()).unwrap();
+            assert_eq!(transit::decompress(&compressed).unwrap(), content);
+            assert!(compressed.len() < content.len() / 5);
+            compressed.len()
+        };
+        assert_eq!(size_with("password=guess"), size_with("Xw3#9fLq0Tz1kQ"));
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use storage_journal::files::data_file;
+use storage::compression::block;
 use storage_journal::objects::{ObjectError, ObjectInfo};
 
 /// The version of the format. Lower ones are those of the development builds before version 0.1.0.
@@ -183,7 +183,7 @@ impl Part {
 
         let Some(length) = self.uncompressed_length else { return Ok(stored) };
         let length = usize::try_from(length).ok().filter(|length| *length <= PART_BYTES);
-        let content = length.and_then(|length| data_file::decompress(&stored, length));
+        let content = length.and_then(|length| block::decompress(&stored, length));
         content
             .map(Bytes::from)
             .ok_or_else(|| corrupt("its decompressed length does not match the backup"))

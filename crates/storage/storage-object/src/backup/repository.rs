@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use storage::compression::block;
 use storage_journal::FileSet;
-use storage_journal::files::data_file;
 use storage_journal::format::tier_rows::{ObjectRow, TierEpoch};
 use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest, UnknownKeys};
 use storage_journal::tier::ObjectTier;
@@ -345,7 +345,7 @@ impl<'a> Upload<'a> {
 
     /// Like [`Self::part`], but compresses the content if it shrinks.
     fn compressed_part(&mut self, content: Bytes) -> Result<Part, ObjectError> {
-        let Some(frame) = data_file::compress(&content) else { return self.part(content) };
+        let Some(frame) = block::compress(&content) else { return self.part(content) };
         Ok(Part { uncompressed_length: Some(content.len() as u64), ..self.part(frame)? })
     }
 

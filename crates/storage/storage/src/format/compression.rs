@@ -3,9 +3,13 @@
 //! The input is untrusted, so the output grows as it is produced and decoding stops at the limit.
 //! The four codecs are behind the `compression` feature, because only Kafka clients send compressed
 //! batches.
+//!
+//! Every build has [`block`] and [`transit`], with which the server compresses its own data.
 
+pub mod block;
 #[cfg(feature = "compression")]
 mod codecs;
+pub mod transit;
 
 #[cfg(feature = "compression")]
 pub use codecs::encode;

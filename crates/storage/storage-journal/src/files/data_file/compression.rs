@@ -9,56 +9,21 @@
 //!  crc                           the XOR with its computed value, in a batch of at most 1 KiB
 //! ```
 
-use std::cell::RefCell;
-
 use bytes::Bytes;
 use model::batch_header::{BASE_OFFSET_AT, BASE_TIMESTAMP_AT, CRC_AT, CRC_FROM, MAX_TIMESTAMP_AT};
 use storage::batch;
-use zstd::bulk::{Compressor, Decompressor};
+use storage::compression::block::{
+    Backoff, SAVING_DIVISOR, compress, decompress, is_precompressed,
+};
 
 use super::BLOCK_BYTES;
 use crate::thread_times;
 
-/// The default level 3 takes longer, and makes blocks of short records no smaller.
-const LEVEL: i32 = 1;
-/// Compression must save this fraction of the bytes to be worth its CPU time. Short records with
-/// random payloads shrink by about a quarter, through their keys, and are meant to stay below it.
-const SAVING_DIVISOR: usize = 3;
 /// A smaller block would save less than the size of its index entry.
 const INPUT_BYTES_MIN: usize = 256;
-/// The most blocks that are stored without an attempt, after attempts that have failed. The interval
-/// of the attempts is then a prime, so that they do not miss data that alternates with other data.
-const SKIPPED_BLOCKS_MAX: u32 = 30;
-/// A codec gains little in a smaller batch, so a block of such batches can still shrink.
-const COMPRESSED_BATCH_BYTES_MIN: usize = 4 << 10;
 
 /// The checksum of a larger batch is stored, because it is a small part and takes longer to compute.
 const SMALL_BATCH_BYTES: usize = 1 << 10;
-
-// Creating a context can take as long as its work on a block.
-thread_local! {
-    static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
-    static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
-}
-
-/// Compresses bytes to one Zstandard frame. Returns `None` if that saves less than a third.
-pub fn compress(bytes: &[u8]) -> Option<Bytes> {
-    let length_max = bytes.len() - bytes.len().div_ceil(SAVING_DIVISOR);
-    let mut frame = Vec::with_capacity(length_max);
-    // The call fails if the frame does not fit into the capacity.
-    let written = COMPRESSOR
-        .with_borrow_mut(|compressor| compressor.context_mut().compress(&mut frame, bytes, LEVEL));
-    written.is_ok_and(|length| length <= length_max).then(|| frame.into())
-}
-
-/// Reverses [`compress`]. Returns `None` unless the result has exactly `length` bytes. It allocates
-/// no more than that, whatever the frame declares, so the caller must bound only `length`.
-pub fn decompress(frame: &[u8], length: usize) -> Option<Vec<u8>> {
-    let mut bytes = Vec::with_capacity(length);
-    let written = DECOMPRESSOR
-        .with_borrow_mut(|decompressor| decompressor.decompress_to_buffer(frame, &mut bytes));
-    (written.ok()? == length).then_some(bytes)
-}
 
 /// Estimates from a sample whether a large batch would be compressed.
 pub(crate) fn is_compressible(batch: &[u8]) -> bool {
@@ -86,16 +51,13 @@ pub(super) struct BlockCompressor {
     pub(super) original: Option<CompressedBlock>,
     /// `true` if the last attempt has succeeded.
     has_shrunk: bool,
-    /// The number of blocks that the last failed attempt made it skip, and those that are left.
-    backoff: u32,
-    blocks_to_skip: u32,
+    backoff: Backoff,
 }
 
 impl BlockCompressor {
     /// Ends the backoff, because the failures of one log say nothing about the next one.
     pub(super) fn start_extent(&mut self) {
-        self.backoff = 0;
-        self.blocks_to_skip = 0;
+        self.backoff = Backoff::default();
     }
 
     /// Returns the frame for a block, or `None` if its batches must be stored as they are.
@@ -105,11 +67,7 @@ impl BlockCompressor {
         {
             return Some(original.frame);
         }
-        if self.blocks_to_skip > 0 {
-            self.blocks_to_skip -= 1;
-            return None;
-        }
-        if batches.len() < INPUT_BYTES_MIN || is_mostly_compressed(batches) {
+        if self.backoff.skip() || batches.len() < INPUT_BYTES_MIN || is_mostly_compressed(batches) {
             return None;
         }
         // Only data that shrinks is deferred, because the file must then be written again.
@@ -123,9 +81,7 @@ impl BlockCompressor {
         std::thread::yield_now();
 
         self.has_shrunk = frame.is_some();
-        self.backoff =
-            if self.has_shrunk { 0 } else { (2 * self.backoff).clamp(1, SKIPPED_BLOCKS_MAX) };
-        self.blocks_to_skip = self.backoff;
+        self.backoff.record(self.has_shrunk);
         frame
     }
 }
@@ -135,9 +91,7 @@ fn is_mostly_compressed(batches: &[u8]) -> bool {
     let mut rest = batches;
     let mut uncompressed_bytes = 0;
     while let Some(batch) = batch::length(rest).and_then(|length| rest.split_off(..length)) {
-        let is_compressed =
-            batch::is_compressed(batch) && batch.len() >= COMPRESSED_BATCH_BYTES_MIN;
-        uncompressed_bytes += if is_compressed { 0 } else { batch.len() };
+        uncompressed_bytes += if is_precompressed(batch) { 0 } else { batch.len() };
         if uncompressed_bytes >= batches.len() / SAVING_DIVISOR {
             return false;
         }
@@ -218,6 +172,7 @@ fn toggle_crc(batch: &mut [u8]) {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use storage::compression::block::SKIPPED_BLOCKS_MAX;
 
     use super::*;
     use crate::random::Random;
@@ -229,14 +184,6 @@ mod tests {
         batch[16] = 2;
         batch[22] = codec;
         batch
-    }
-
-    #[test]
-    fn frame_of_another_length_is_rejected() {
-        let frame = compress(&[0; 1 << 20]).unwrap();
-        assert!(decompress(&frame, 1 << 20).is_some());
-        assert_eq!(decompress(&frame, 1_000), None);
-        assert_eq!(decompress(&frame, 2 << 20), None);
     }
 
     #[test]

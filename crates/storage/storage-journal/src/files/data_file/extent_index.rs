@@ -8,10 +8,11 @@ use std::ops::{Range, RangeInclusive};
 use bytes::{BufMut, Bytes};
 use model::subject::Subject;
 use storage::batch::HEADER_BYTES as BATCH_HEADER_BYTES;
+use storage::compression::block::{compress, decompress};
 use storage::{LogId, Offset};
 
 use super::layout::seed;
-use super::{BATCH_BYTES_MAX, ExtentMeta, FileId, compress, decompress};
+use super::{BATCH_BYTES_MAX, ExtentMeta, FileId};
 use crate::format::frame::{put, u32_at, u64_at};
 use crate::thread_times;
 

@@ -18,9 +18,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
+use storage::compression::block::{compress, decompress};
 
 use super::layout::{self, HEADER_BYTES, NamedFile, seed};
-use super::{DataFileError, DataFileKind, FileId, compress, decompress};
+use super::{DataFileError, DataFileKind, FileId};
 use crate::format::frame::{u32_at, u64_at};
 use crate::fs::vfs::VfsFile;
 use crate::thread_times;
