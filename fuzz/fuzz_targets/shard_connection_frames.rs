@@ -1,5 +1,5 @@
 //! Fuzzes both ends of a shard connection between nodes. The first byte selects the end and the
-//! size of a read.
+//! size of a read. The seeds include compressed frames.
 //!
 //! A gateway must not panic or allocate without bound, whatever the other node sends.
 

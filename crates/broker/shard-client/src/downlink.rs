@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use broker_api::{ConnId, Delivery, Now};
 use hashbrown::HashMap;
 
+use crate::compression::is_compressible_reply;
 use crate::error::ShardConnectionError;
 use crate::frame::{CREDIT_STEP, FromLeader, HandoverStep, Receiver};
 use crate::framing::{FrameTooLarge, Target, write_frame, write_with};
@@ -84,7 +85,7 @@ pub(crate) struct Downlink {
 /// The frames of the second stream that are not in the output yet.
 #[derive(Debug, Default)]
 struct BulkStream {
-    frames: VecDeque<Vec<u8>>,
+    frames: VecDeque<BulkFrame>,
     /// The bytes of the first frame that are in the output.
     offset: usize,
     /// The positions in this stream up to which frames were queued, and moved to the output.
@@ -92,6 +93,12 @@ struct BulkStream {
     moved: u64,
     /// The position in the output at which the last chunk ends.
     chunk_end: u64,
+}
+
+#[derive(Debug)]
+struct BulkFrame {
+    bytes: Vec<u8>,
+    is_compressible: bool,
 }
 
 impl Downlink {
@@ -159,6 +166,11 @@ impl Downlink {
             self.transport.count_live();
         }
 
+        let is_compressible = match &output {
+            Output::Delivery(_) => true,
+            Output::Reply(_, reply) => is_compressible_reply(reply),
+            Output::Notice(_) => false,
+        };
         let frame = match output {
             Output::Delivery(delivery) if !follows_bulk => {
                 let bytes = self.deliver(target, delivery)?;
@@ -177,21 +189,25 @@ impl Downlink {
         let start = self.transport.buffer.len();
         let bytes = write_frame(&mut self.transport.buffer, target, &frame)?;
         if follows_bulk || bytes > CHUNK_BYTES {
-            self.move_to_bulk(start, unsent);
-        } else {
-            self.count_burst(unsent, bytes);
+            self.move_to_bulk(start, is_compressible, unsent);
+            return Ok(());
         }
+
+        if is_compressible {
+            self.transport.mark_compressible(start);
+        }
+        self.count_burst(unsent, bytes);
         Ok(())
     }
 
     /// Moves the last frame of the main buffer, which begins at `start`, to `bulk`. Every frame is
     /// encoded into the main buffer first, because its size is not known before.
     #[inline]
-    fn move_to_bulk(&mut self, start: usize, unsent: &mut UnsentOutput) {
-        let frame = self.transport.buffer[start..].to_vec();
+    fn move_to_bulk(&mut self, start: usize, is_compressible: bool, unsent: &mut UnsentOutput) {
+        let bytes = self.transport.buffer[start..].to_vec();
         self.transport.buffer.truncate(start);
-        self.bulk.queued += frame.len() as u64;
-        self.bulk.frames.push_back(frame);
+        self.bulk.queued += bytes.len() as u64;
+        self.bulk.frames.push_back(BulkFrame { bytes, is_compressible });
         unsent.bulk_end = self.bulk.queued;
     }
 
@@ -220,8 +236,11 @@ impl Downlink {
                     self.forget_messages();
                 }
                 self.messages_sent += 1;
+                let start = self.transport.buffer.len();
                 let encode = || write_frame(&mut self.transport.buffer, Target::MESSAGE, message);
-                self.messages.insert(self.now, message, encode)?
+                let inserted = self.messages.insert(self.now, message, encode)?;
+                self.transport.mark_compressible(start);
+                inserted
             }
         };
 
@@ -241,7 +260,10 @@ impl Downlink {
         }
         self.receiver_bytes = 0;
         let frame = FromLeader::Deliveries(std::mem::take(&mut self.receivers));
+        let start = self.transport.buffer.len();
         self.transport.send(Target::SHARD_CONNECTION, &frame);
+        self.transport.mark_compressible(start);
+
         // The next list reuses the allocation.
         if let FromLeader::Deliveries(mut receivers) = frame {
             receivers.clear();
@@ -262,6 +284,7 @@ impl Downlink {
     pub(crate) fn consume(&mut self, count: usize) {
         self.transport.consume(count);
         self.write_chunk();
+        self.transport.compress_output();
     }
 
     /// Moves up to `CHUNK_BYTES` of the frames in `bulk` to the output, once the previous chunk has
@@ -273,20 +296,27 @@ impl Downlink {
             return;
         }
 
+        let start = self.transport.buffer.len();
+        let mut is_compressible = true;
         let written = write_with(&mut self.transport.buffer, Target::BULK, |out| {
             let end = out.len() + CHUNK_BYTES;
             while out.len() < end
                 && let Some(frame) = bulk.frames.front()
             {
-                let count = (frame.len() - bulk.offset).min(end - out.len());
-                out.extend_from_slice(&frame[bulk.offset..][..count]);
+                is_compressible &= frame.is_compressible;
+                let count = (frame.bytes.len() - bulk.offset).min(end - out.len());
+                out.extend_from_slice(&frame.bytes[bulk.offset..][..count]);
                 bulk.offset += count;
-                if bulk.offset == frame.len() {
+                if bulk.offset == frame.bytes.len() {
                     bulk.frames.pop_front();
                     bulk.offset = 0;
                 }
             }
         });
+
+        if is_compressible {
+            self.transport.mark_compressible(start);
+        }
 
         debug_assert!(written.is_ok(), "a chunk fits in a frame");
         bulk.moved += written.unwrap_or_default() as u64;

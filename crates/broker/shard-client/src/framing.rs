@@ -39,6 +39,8 @@ impl Target {
     pub(crate) const LIVE_COUNT: Self = Self(u64::MAX - 3);
     /// The body is that of the last [`Self::LIVE_COUNT`] that has arrived.
     pub(crate) const LIVE_RECEIPT: Self = Self(u64::MAX - 4);
+    /// The body is a block of whole frames, as `storage::compression::transit` compresses it.
+    pub(crate) const COMPRESSED: Self = Self(u64::MAX - 5);
 
     pub(crate) fn of(conn: ConnId) -> Self {
         Self(u64::from(conn.slot) << 32 | u64::from(conn.generation))
@@ -82,6 +84,14 @@ pub(crate) fn write_with(
     }
     out[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
     Ok(length)
+}
+
+/// Returns the header of a frame whose body has at most [`FRAME_BYTES_MAX`].
+pub(crate) fn header(target: Target, body_bytes: usize) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    header[..4].copy_from_slice(&(body_bytes as u32).to_le_bytes());
+    header[4..].copy_from_slice(&target.0.to_le_bytes());
+    header
 }
 
 /// The target and the body of a frame.

@@ -283,6 +283,18 @@ impl Gateway {
         }
     }
 
+    /// Compresses the publishes and deliveries that this end of a shard connection sends from now on,
+    /// unless it belongs to shard 0. The other end needs no preparation.
+    pub fn enable_compression(&mut self, shard_conn: ShardConnectionId) {
+        if let Some(uplink) =
+            self.uplink.as_mut().filter(|uplink| uplink.transport.id == shard_conn)
+        {
+            uplink.transport.enable_compression();
+        } else if let Some(downlink) = self.leader.shard_conns_mut().get_mut(&shard_conn) {
+            downlink.transport.enable_compression();
+        }
+    }
+
     /// Removes bytes that have been sent from the front of a shard connection's output.
     pub fn consume(&mut self, shard_conn: ShardConnectionId, count: usize) {
         if let Some(uplink) =

@@ -27,10 +27,12 @@
 //! | `gate` | Output that waits until a quorum has confirmed the leader |
 //! | `messages` | The table through which a message crosses a shard connection once |
 //! | `transport` | The byte queues, keep-alives and timeouts of one shard connection |
+//! | `compression` | The compression of publishes and deliveries between zones |
 //! | `frame`, `framing` | The frames and their layout |
 //! | `worker` | The interface to the worker |
 
 mod client;
+mod compression;
 mod destination;
 mod downlink;
 mod error;

@@ -137,6 +137,12 @@ impl PeerConnections {
         Some(&self.shard_conns.get(&id)?.transport)
     }
 
+    pub(crate) fn enable_compression(&mut self, id: ShardConnectionId) {
+        if let Some(shard_conn) = self.shard_conns.get_mut(&id) {
+            shard_conn.transport.enable_compression();
+        }
+    }
+
     pub(crate) fn consume(&mut self, id: ShardConnectionId, count: usize) {
         if let Some(shard_conn) = self.shard_conns.get_mut(&id) {
             shard_conn.transport.consume(count);
@@ -158,12 +164,14 @@ impl PeerConnections {
     /// Queues a frame. A message within the server's size limit always fits into one.
     pub(crate) fn send(&mut self, id: ShardConnectionId, frame: &PeerFrame) {
         if let Some(shard_conn) = self.shard_conns.get_mut(&id) {
-            if matches!(frame, PeerFrame::Message(..)) {
-                shard_conn.transport.count_live();
-            }
+            let start = shard_conn.transport.buffer.len();
             let written =
                 write_frame(&mut shard_conn.transport.buffer, Target::SHARD_CONNECTION, frame);
             debug_assert!(written.is_ok(), "a frame has room for two messages");
+            if matches!(frame, PeerFrame::Message(..)) {
+                shard_conn.transport.count_live();
+                shard_conn.transport.mark_compressible(start);
+            }
         }
     }
 

@@ -361,6 +361,15 @@ impl ShardRouter {
         self.gateway(shard_conn.shard()).map_or(&[], |gateway| gateway.output(shard_conn))
     }
 
+    /// See [`Gateway::enable_compression`].
+    pub fn enable_compression(&mut self, shard_conn: ShardConnectionId) {
+        if let Some(gateway) = self.gateway_mut(shard_conn.shard()) {
+            gateway.enable_compression(shard_conn);
+        } else {
+            self.direct.shard_conns.enable_compression(shard_conn);
+        }
+    }
+
     /// See [`Gateway::consume`].
     pub fn consume(&mut self, shard_conn: ShardConnectionId, count: usize) {
         if let Some(gateway) = self.gateway_mut(shard_conn.shard()) {

@@ -1,6 +1,7 @@
 //! Two gateways with a real broker between them, joined by byte queues.
 
 mod carried;
+mod compression;
 mod failover;
 mod queues;
 

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use broker_api::{Now, ShardId};
 use wire::Wire;
 
+use crate::compression::{
+    DIRECT_FRAMING_BYTES, DecompressedFrames, FRAMING_BYTES, OutputCompressor,
+};
 use crate::error::ShardConnectionError;
 use crate::framing::{FRAME_BYTES_MAX, FrameReader, RawFrame, Target, decode, write_frame};
 
@@ -80,10 +83,14 @@ pub(crate) struct FrameTransport {
     /// The leader has accepted the shard connection.
     pub(crate) is_open: bool,
     reader: FrameReader,
+    decompressed: DecompressedFrames,
+    /// Present if this end compresses its output. Every end can decompress its input.
+    compressor: Option<Box<OutputCompressor>>,
     /// The output. Its first `consumed` bytes have been sent.
     pub(crate) buffer: Vec<u8>,
     consumed: usize,
-    /// The number of bytes that have been sent since the shard connection began.
+    /// The number of bytes that have been sent since the shard connection began. Like every position
+    /// in the stream, it counts the bytes before their compression.
     sent: u64,
     silence_max: Duration,
     received_at: Instant,
@@ -105,6 +112,8 @@ impl FrameTransport {
             peer: peer.into(),
             is_open: false,
             reader: FrameReader::default(),
+            decompressed: DecompressedFrames::default(),
+            compressor: None,
             buffer: Vec::new(),
             consumed: 0,
             sent: 0,
@@ -125,14 +134,53 @@ impl FrameTransport {
         if !input.is_empty() {
             self.received_at = now;
         }
-        while let Some((target, body)) = self.reader.next(input)? {
+        while let Some((target, body)) = self.next_frame(input)? {
             match target {
+                Target::COMPRESSED => self.decompressed = DecompressedFrames::new(&body)?,
                 Target::LIVE_COUNT => self.send(Target::LIVE_RECEIPT, &decode::<u64>(body)?),
                 Target::LIVE_RECEIPT => self.live.confirmed = decode(body)?,
                 _ => return Ok(Some((target, body))),
             }
         }
         Ok(None)
+    }
+
+    #[inline]
+    fn next_frame<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+    ) -> Result<Option<RawFrame<'a>>, ShardConnectionError> {
+        match self.decompressed.next()? {
+            Some(frame) => Ok(Some(frame)),
+            None => self.reader.next(input),
+        }
+    }
+
+    /// Compresses the frames that are marked from now on. It has no effect for shard 0, which has the
+    /// users and their credentials.
+    pub(crate) fn enable_compression(&mut self) {
+        if self.id.shard() != ShardId::META {
+            self.compressor.get_or_insert_default();
+        }
+    }
+
+    /// Allows the compression of the last frame, which begins at this index of the buffer.
+    #[inline]
+    pub(crate) fn mark_compressible(&mut self, start: usize) {
+        if let Some(compressor) = &mut self.compressor {
+            let framing = if self.id.is_direct() { DIRECT_FRAMING_BYTES } else { FRAMING_BYTES };
+            compressor.mark(start..self.buffer.len(), framing);
+        }
+    }
+
+    /// Compresses the marked frames. They are sent as they are if `consume` is called first.
+    #[inline]
+    pub(crate) fn compress_output(&mut self) {
+        let position = self.position();
+        if let Some(compressor) = &mut self.compressor {
+            compressor.compress(&mut self.buffer, position);
+        }
+        debug_assert_eq!(self.position(), position, "compression changes no position");
     }
 
     /// Records that a live message was queued.
@@ -169,6 +217,10 @@ impl FrameTransport {
         let count = count.min(self.backlog());
         self.consumed += count;
         self.sent += count as u64;
+        if let Some(compressor) = &mut self.compressor {
+            compressor.on_sent(&mut self.sent);
+        }
+
         // Moving the rest only when it is the smaller half takes constant time per byte.
         if self.consumed >= self.backlog() {
             self.buffer.drain(..self.consumed);
@@ -193,11 +245,12 @@ impl FrameTransport {
 
     /// Returns the position in the stream at which the next frame begins.
     pub(crate) fn position(&self) -> u64 {
-        self.sent + self.backlog() as u64
+        let saving = self.compressor.as_ref().map_or(0, |compressor| compressor.unsent_saving);
+        self.sent + self.backlog() as u64 + saving
     }
 
-    /// Runs the timers of the connection, and sends `keep_alive` when it is due. Fails if the other
-    /// end has been silent for too long, or if too much output is waiting.
+    /// Compresses the new output, runs the timers of the connection, and sends `keep_alive` when it is
+    /// due. Fails if the other end has been silent for too long, or if too much output is waiting.
     pub(crate) fn poll(
         &mut self,
         now: Now,
@@ -208,6 +261,7 @@ impl FrameTransport {
         if now >= self.received_at + self.silence_max {
             return Err(ShardConnectionError::Silent(self.silence_max));
         }
+        self.compress_output();
         if self.backlog() > BACKLOG_BYTES_MAX {
             return Err(ShardConnectionError::Backlog);
         }

@@ -20,6 +20,7 @@ use model::budget::{MemoryAccount, MemoryBudget, slot_bytes};
 
 use self::tenant_credit::TenantCredit;
 use crate::client::Client;
+use crate::compression::is_compressible_request;
 use crate::error::ShardConnectionError;
 use crate::frame::{
     CONNECTION_WINDOW, FromLeader, HandoverStep, Receiver, SHARD_CONNECTION_WINDOW, ToLeader,
@@ -123,6 +124,8 @@ impl Uplink {
         // A live message is one whose sender waits for no acknowledgement. No node repeats it, so
         // the transport counts it to report its loss if the shard connection ends.
         let is_live = is_unacknowledged(&request);
+        let is_compressible = is_compressible_request(&request);
+        let start = self.transport.buffer.len();
         let frame = ToLeader::Request(id, request);
         let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), &frame) else {
             self.fail(conn, &"a request exceeds the size limit of a frame", worker);
@@ -130,6 +133,9 @@ impl Uplink {
         };
         if is_live {
             self.transport.count_live();
+        }
+        if is_compressible {
+            self.transport.mark_compressible(start);
         }
 
         // `spent_credit` is the cost of the requests for which the leader has not returned credit
