@@ -90,7 +90,7 @@ class Node(Server):
         return None
 
     def metric(self, name):
-        """Returns the sum of all series of a metric."""
+        """Returns the sum of all series of a metric, or the series that `name` gives with its labels."""
         status, page = self.http("/metrics", {"Cluster-Secret": self.secret})
         assert status == 200, page
         lines = [line for line in page.splitlines() if line.startswith((f"{name} ", f"{name}{{"))]

@@ -108,7 +108,7 @@ pub use transport::listener::{Listener, ListenerInfo};
 pub use transport::memory::MemoryPeer;
 pub use transport::proxy_protocol::{fuzz_proxy_header, proxied_client};
 #[cfg(feature = "cluster")]
-pub use transport::shard_connection_stream::ShardConnectionStream;
+pub use transport::shard_connection_stream::{CrossZone, ShardConnectionStream};
 pub use transport::state::{BridgedPeer, Outgoing, forwarded_client};
 pub use transport::tls::{TLS_ON_PLAIN_PORT, TlsProvider, starts_tls_handshake};
 pub use worker_queue::{DeliveryQueue, Polls, WorkerQueues, worker_queues};

@@ -15,6 +15,7 @@ use crate::peer::{Connector, Peer};
 use crate::runtime::{Runtime, Tokio};
 use crate::tls;
 use crate::view::ClusterView;
+use crate::zones::crosses_zones;
 
 /// The longest time for the handshake with a node of another cluster.
 const OTHER_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -23,6 +24,12 @@ const OTHER_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub(crate) name: String,
+    /// The zone of this node, or empty if it has none.
+    pub(crate) zone: String,
+    /// The addresses that belong to the other one of a primary cluster and its standby.
+    pub(crate) other_site: Vec<String>,
+    /// `true` if records are compressed for other zones.
+    pub(crate) compresses: bool,
     /// The shard that its Raft connections belong to.
     pub(crate) shard: u16,
     /// The first cluster that this node has founded or found. It connects to no other.
@@ -42,6 +49,9 @@ impl Dialer {
         let tls = tls::configs(secrets).map_err(|error| io::Error::other(error.to_string()))?;
         Ok(Self {
             name: name.to_owned(),
+            zone: String::new(),
+            other_site: Vec::new(),
+            compresses: false,
             shard: 0,
             cluster_id: Arc::default(),
             connector: Connector::Tls(tls.client.into()),
@@ -67,15 +77,22 @@ impl Dialer {
         let dialing = Box::pin(async {
             let mut stream = self.connector.connect(address).await?;
 
-            let cluster_id = self.cluster_id.get().copied();
+            let hello = Hello {
+                name: self.name.clone(),
+                cluster_id: self.cluster_id.get().copied(),
+                service,
+                levels: LEVELS,
+                zone: self.zone.clone(),
+                crosses_sites: self.other_site.iter().any(|other| other == address),
+            };
             let asked = Instant::now();
-            stream
-                .send(&Hello { name: self.name.clone(), cluster_id, service, levels: LEVELS })
-                .await?;
-            let welcome: Welcome = stream.receive().await?;
-            let Acceptance { name, levels, clock } = welcome.map_err(io::Error::other)?;
+            let welcome: Welcome = stream.call(&hello).await?;
+            let Acceptance { name, levels, clock, zone } = welcome.map_err(io::Error::other)?;
             check_common((&name, levels), (&self.name, LEVELS)).map_err(io::Error::other)?;
 
+            if hello.crosses_sites || crosses_zones(&self.zone, &zone) {
+                stream.count_as(service.traffic(), &self.counters);
+            }
             // An address can lead back to this node, whose clock must not count twice.
             if name != self.name {
                 self.clocks.record(&name, clock, asked);
@@ -97,7 +114,7 @@ impl Transport for Dialer {
         &self,
         id: NodeId,
         member: &Member,
-        _: Channel,
+        channel: Channel,
     ) -> BoxFuture<'static, io::Result<Connection>> {
         let dialer = self.clone();
         // Only a leader can update the address of a member. If most nodes have new addresses, its
@@ -105,9 +122,14 @@ impl Transport for Dialer {
         let reported = self.reported_address(&member.name, id);
         let address = reported.unwrap_or_else(|| member.address.clone());
         Box::pin(async move {
-            let stream = dialer.dial(&address, Service::Raft(dialer.shard, id)).await?;
+            let stream = dialer.dial(&address, Service::Raft(dialer.shard, id, channel)).await?;
             Ok(stream.into_raft_connection(&dialer.counters))
         })
+    }
+
+    fn compresses_for(&self, member: &Member) -> bool {
+        // Shard 0 has the users and their credentials.
+        self.compresses && self.shard != 0 && crosses_zones(&self.zone, &member.zone)
     }
 }
 
@@ -121,13 +143,20 @@ impl std::fmt::Debug for OtherClusterDialer {
 }
 
 impl OtherClusterDialer {
-    /// Derives the certificates of the node with this name.
+    /// Derives the certificates of the node with this name. `other_site` has the addresses of the
+    /// other cluster, and all further ones belong to the node's own.
     ///
     /// # Errors
     ///
     /// Fails if the secrets are invalid.
-    pub fn new(name: &str, secrets: &[String]) -> io::Result<Self> {
-        Dialer::outside(name, secrets, OTHER_CLUSTER_TIMEOUT).map(Self)
+    pub fn new(name: &str, secrets: &[String], other_site: Vec<String>) -> io::Result<Self> {
+        Ok(Self(Dialer { other_site, ..Dialer::outside(name, secrets, OTHER_CLUSTER_TIMEOUT)? }))
+    }
+
+    /// Takes the zone and the counters of a running node.
+    pub(crate) fn count_like(&mut self, dialer: &Dialer) {
+        self.0.zone = dialer.zone.clone();
+        self.0.counters = dialer.counters.clone();
     }
 
     /// Makes one attempt to connect to a cluster port.
@@ -138,5 +167,26 @@ impl OtherClusterDialer {
     pub async fn connect(&self, address: &str) -> io::Result<Connection> {
         let peer = self.0.dial(address, Service::Handler(Purpose::OtherCluster, 0)).await?;
         Ok(peer.into_stream()?.into_frames())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_data_shards_are_compressed_and_only_between_known_zones() {
+        let outside = Dialer::outside("n", &["s".repeat(32)], Duration::ZERO).unwrap();
+        let compresses = |compresses, shard, own: &str, other: &str| {
+            let dialer = Dialer { compresses, shard, zone: own.to_owned(), ..outside.clone() };
+            dialer.compresses_for(&Member { zone: other.to_owned(), ..Member::default() })
+        };
+
+        assert!(compresses(true, 1, "a", "b"));
+        assert!(!compresses(true, 0, "a", "b"));
+        assert!(!compresses(false, 1, "a", "b"));
+        for (own, other) in [("a", "a"), ("", ""), ("a", ""), ("", "b")] {
+            assert!(!compresses(true, 1, own, other));
+        }
     }
 }

@@ -25,6 +25,7 @@
 //! zones         chooses the number of voters, and spreads them over zones
 //! table         the durable list of data shards
 //! stream        frames on a TLS connection; socket is below it
+//! traffic       counts the bytes for other zones
 //! message       the handshake and the control messages
 //! level         the feature levels, which define the builds that can run together
 //! tls           certificates that are derived from the cluster secret
@@ -65,6 +66,7 @@ mod state;
 mod stream;
 mod table;
 mod tls;
+mod traffic;
 mod view;
 mod zones;
 

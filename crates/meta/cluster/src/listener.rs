@@ -22,6 +22,7 @@ use crate::socket::Socket;
 use crate::state::{NodeState, lock};
 use crate::stream::PeerStream;
 use crate::view::{ClusterView, NodeView, ReplicaRole};
+use crate::zones::crosses_zones;
 use crate::{operations, replicas};
 
 /// The limits on connections that have not completed their handshake. Beyond them the oldest one is
@@ -142,6 +143,9 @@ async fn exchange_greetings(
         return Err(io::Error::other(reason));
     }
 
+    if hello.crosses_sites || crosses_zones(&state.own.zone, &hello.zone) {
+        stream.count_as(hello.service.traffic(), &state.dialer.counters);
+    }
     let welcome = welcome(state, &hello);
     stream.send(&welcome).await?;
     stream.name = hello.name;
@@ -152,7 +156,7 @@ async fn exchange_greetings(
 async fn dispatch(state: &NodeState, stream: Peer, service: Service) {
     match service {
         Service::Control => drop(Box::pin(answer(state, stream)).await),
-        Service::Raft(id, _) => {
+        Service::Raft(id, ..) => {
             if let Some(shard) = state.any_shard(id) {
                 let connection = stream.into_raft_connection(&state.dialer.counters);
                 state.runtime.spawn_for_shard(id, async move { shard.serve(connection).await });
@@ -189,7 +193,7 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
         // All remaining cases require that both nodes are in the same cluster.
         _ if !is_same_cluster => Some("belongs to another cluster, or to none"),
         Service::Control => None,
-        Service::Raft(shard, replica_id) => match state.any_shard(shard) {
+        Service::Raft(shard, replica_id, _) => match state.any_shard(shard) {
             Some(replica) if replica.id() == replica_id && replica.cluster_id().is_some() => None,
             Some(_) | None => Some("has another replica"),
         },
@@ -206,6 +210,7 @@ fn welcome(state: &NodeState, hello: &Hello) -> Welcome {
             name: state.own.name.clone(),
             levels: LEVELS,
             clock: state.dialer.clocks.own(),
+            zone: state.own.zone.clone(),
         }),
     }
 }

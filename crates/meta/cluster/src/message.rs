@@ -1,12 +1,13 @@
 //! The handshake of every connection between nodes, and the messages of control connections.
 
-use consensus::NodeId;
+use consensus::{Channel, NodeId};
 use wire::Wire;
 
 use crate::clocks::ClockReading;
 use crate::level::Levels;
 use crate::operation::{Operation, OperationError};
 use crate::table::ShardTable;
+use crate::traffic::Traffic;
 use crate::view::{ClusterView, NodeView};
 
 pub(crate) type ClusterId = [u8; 16];
@@ -33,9 +34,24 @@ pub enum Purpose {
 pub(crate) enum Service {
     Control,
     /// Raft frames for the replica of this shard with this id.
-    Raft(u16, NodeId),
+    Raft(u16, NodeId, Channel),
     /// A connection to the kernel of this shard.
     Handler(Purpose, u16),
+}
+
+impl Service {
+    pub(crate) fn traffic(self) -> Traffic {
+        match self {
+            Self::Control | Self::Raft(_, _, Channel::Control) => Traffic::Control,
+            Self::Raft(_, _, Channel::Entries) => Traffic::Replication,
+            Self::Raft(_, _, Channel::Snapshot) => Traffic::CatchUp,
+            Self::Handler(Purpose::Link, _) => Traffic::ShardConnection,
+            Self::Handler(Purpose::Direct, _) => Traffic::DirectRoute,
+            Self::Handler(Purpose::Admin | Purpose::Metrics, _) => Traffic::Admin,
+            Self::Handler(Purpose::Backup, _) => Traffic::Backup,
+            Self::Handler(Purpose::OtherCluster, _) => Traffic::Standby,
+        }
+    }
 }
 
 /// The first frame of a connection. The answer is a [`Welcome`].
@@ -45,6 +61,9 @@ pub(crate) struct Hello {
     pub(crate) cluster_id: Option<ClusterId>,
     pub(crate) service: Service,
     pub(crate) levels: Levels,
+    pub(crate) zone: String,
+    /// `true` if the connection joins a primary cluster and its standby, whatever their zones are.
+    pub(crate) crosses_sites: bool,
 }
 
 /// The node that has accepted a connection.
@@ -53,6 +72,7 @@ pub(crate) struct Acceptance {
     pub(crate) name: String,
     pub(crate) levels: Levels,
     pub(crate) clock: Option<ClockReading>,
+    pub(crate) zone: String,
 }
 
 /// The answer to a [`Hello`]. The error is the reason for a refusal, which every build can read.

@@ -2,6 +2,8 @@
 
 use std::sync::atomic::AtomicU64;
 
+use crate::traffic::CrossZoneBytes;
+
 /// The counters of a node since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeMetrics {
@@ -33,4 +35,5 @@ pub(crate) struct Counters {
     pub(crate) possibly_dropped_entries: AtomicU64,
     pub(crate) bytes_sent: AtomicU64,
     pub(crate) bytes_received: AtomicU64,
+    pub(crate) cross_zone_bytes: CrossZoneBytes,
 }

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::clocks::SystemClocks;
-use crate::dialer::Dialer;
+use crate::dialer::{Dialer, OtherClusterDialer};
 use crate::message::{Purpose, Service};
 use crate::metrics::NodeMetrics;
 use crate::operation::{Operation, OperationError};
@@ -45,6 +45,8 @@ pub struct NodeOptions {
     pub roles: Roles,
     /// The zone of the node, or empty if it has none.
     pub zone: String,
+    /// Whether the node compresses the records that it replicates to other zones.
+    pub compresses: bool,
     /// The version of the server.
     pub version: String,
     /// The timeouts.
@@ -289,6 +291,22 @@ impl Node {
         }
     }
 
+    /// Returns the bytes that this node has written to the sockets of its connections to other zones,
+    /// each with the name of their purpose. A standby cluster and its primary count as other zones.
+    pub fn cross_zone_bytes(&self) -> Vec<(&'static str, u64)> {
+        self.state.dialer.counters.cross_zone_bytes.read()
+    }
+
+    /// Makes [`Self::cross_zone_bytes`] include the connections of a dialer.
+    pub fn count_traffic_of(&self, dialer: &mut OtherClusterDialer) {
+        dialer.count_like(&self.state.dialer);
+    }
+
+    /// Returns [`NodeOptions::compresses`].
+    pub fn compresses(&self) -> bool {
+        self.state.dialer.compresses
+    }
+
     /// Executes a command. It continues if the future is dropped.
     ///
     /// # Errors
@@ -398,6 +416,9 @@ async fn start_tasks(
     let dialer = Dialer {
         view: view.subscribe(),
         name: name.clone(),
+        zone: options.zone.clone(),
+        other_site: Vec::new(),
+        compresses: options.compresses,
         shard: 0,
         cluster_id: Arc::new(OnceLock::new()),
         connector,

@@ -15,6 +15,7 @@ use crate::metrics::Counters;
 use crate::socket::Socket;
 use crate::stream::PeerStream;
 use crate::tls::SERVER_NAME;
+use crate::traffic::Traffic;
 
 /// Opens the connections of a node that [`crate::Node::start_on`] has started.
 pub trait Network: Send + Sync {
@@ -88,6 +89,13 @@ impl Peer {
     pub(crate) async fn call<T: Wire>(&mut self, message: &(impl Wire + Sync)) -> io::Result<T> {
         self.send(message).await?;
         self.receive().await
+    }
+
+    /// Counts the sent bytes as traffic to another zone. A connection of a [`Network`] has no socket.
+    pub(crate) fn count_as(&mut self, traffic: Traffic, counters: &Counters) {
+        if let Carrier::Tls(stream) = &mut self.carrier {
+            stream.count_into(counters.cross_zone_bytes.counter(traffic));
+        }
     }
 
     pub(crate) fn into_raft_connection(self, counters: &Arc<Counters>) -> Connection {

@@ -3,6 +3,8 @@
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -19,6 +21,10 @@ pub(crate) struct Socket {
     tcp: TcpStream,
     buffer: Box<[u8]>,
     unread: Range<usize>,
+    /// The counter of the sent bytes, once the handshake has shown that they leave the zone.
+    counter: Option<Arc<AtomicU64>>,
+    /// The bytes that were sent without a counter.
+    uncounted_bytes: u64,
 }
 
 impl Socket {
@@ -26,7 +32,27 @@ impl Socket {
         tcp.set_nodelay(true)?;
         let keepalive = TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE);
         SockRef::from(&tcp).set_tcp_keepalive(&keepalive)?;
-        Ok(Self { tcp, buffer: Box::default(), unread: 0..0 })
+        Ok(Self { tcp, buffer: Box::default(), unread: 0..0, counter: None, uncounted_bytes: 0 })
+    }
+
+    /// Adds all sent bytes to a counter, including those of the handshake.
+    pub(crate) fn count_into(&mut self, counter: Arc<AtomicU64>) {
+        counter.fetch_add(std::mem::take(&mut self.uncounted_bytes), Ordering::Relaxed);
+        self.counter = Some(counter);
+    }
+
+    pub(crate) fn counter(&self) -> Option<&Arc<AtomicU64>> {
+        self.counter.as_ref()
+    }
+
+    /// Counts the result of a write, and returns it.
+    fn count(&mut self, bytes: usize) -> usize {
+        if let Some(counter) = &self.counter {
+            counter.fetch_add(bytes as u64, Ordering::Relaxed);
+        } else {
+            self.uncounted_bytes += bytes as u64;
+        }
+        bytes
     }
 
     /// Starts to read ahead. [`Socket::into_std`] must not be called afterwards.
@@ -45,7 +71,7 @@ impl AsyncRead for Socket {
         context: &mut Context<'_>,
         out: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { tcp, buffer, unread } = self.get_mut();
+        let Self { tcp, buffer, unread, .. } = self.get_mut();
         // There is no buffer until `buffer_reads` is called.
         if buffer.is_empty() {
             return Pin::new(tcp).poll_read(context, out);
@@ -64,47 +90,33 @@ impl AsyncRead for Socket {
     }
 }
 
-/// Implements [`AsyncWrite`] by passing each call to a field.
-macro_rules! write_to_field {
-    ($type:ty, $field:ident) => {
-        impl AsyncWrite for $type {
-            fn poll_write(
-                mut self: Pin<&mut Self>,
-                context: &mut Context<'_>,
-                bytes: &[u8],
-            ) -> Poll<io::Result<usize>> {
-                Pin::new(&mut self.$field).poll_write(context, bytes)
-            }
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tcp).poll_write(context, bytes).map_ok(|count| self.count(count))
+    }
 
-            fn poll_write_vectored(
-                mut self: Pin<&mut Self>,
-                context: &mut Context<'_>,
-                slices: &[io::IoSlice<'_>],
-            ) -> Poll<io::Result<usize>> {
-                Pin::new(&mut self.$field).poll_write_vectored(context, slices)
-            }
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = Pin::new(&mut self.tcp).poll_write_vectored(context, slices);
+        written.map_ok(|count| self.count(count))
+    }
 
-            fn is_write_vectored(&self) -> bool {
-                true
-            }
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
 
-            fn poll_flush(
-                mut self: Pin<&mut Self>,
-                context: &mut Context<'_>,
-            ) -> Poll<io::Result<()>> {
-                Pin::new(&mut self.$field).poll_flush(context)
-            }
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_flush(context)
+    }
 
-            fn poll_shutdown(
-                mut self: Pin<&mut Self>,
-                context: &mut Context<'_>,
-            ) -> Poll<io::Result<()>> {
-                Pin::new(&mut self.$field).poll_shutdown(context)
-            }
-        }
-    };
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tcp).poll_shutdown(context)
+    }
 }
-
-pub(crate) use write_to_field;
-
-write_to_field!(Socket, tcp);

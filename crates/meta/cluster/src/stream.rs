@@ -5,7 +5,7 @@
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, Rea
 use tokio_rustls::TlsStream;
 
 use crate::metrics::Counters;
-use crate::socket::{Socket, write_to_field};
+use crate::socket::Socket;
 
 /// The size of the largest control message. It is also the most that is allocated ahead of the data.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -42,6 +42,16 @@ impl PeerStream {
     /// Returns the shard that an accepted connection is meant for.
     pub fn shard(&self) -> u16 {
         self.shard
+    }
+
+    /// Returns the counter of the sent bytes, if they go to another zone. The caller of
+    /// [`Self::into_parts`] must add the bytes that it writes to the socket.
+    pub fn cross_zone_counter(&self) -> Option<Arc<AtomicU64>> {
+        self.tls.get_ref().0.counter().cloned()
+    }
+
+    pub(crate) fn count_into(&mut self, counter: Arc<AtomicU64>) {
+        self.tls.get_mut().0.count_into(counter);
     }
 
     /// Returns the non-blocking socket and the TLS state, which can contain unread plaintext.
@@ -104,7 +114,35 @@ impl AsyncRead for PeerStream {
     }
 }
 
-write_to_field!(PeerStream, tls);
+impl AsyncWrite for PeerStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tls).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.tls).poll_write_vectored(context, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tls).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.tls).poll_shutdown(context)
+    }
+}
 
 /// One half of a Raft connection.
 struct Counted<T>(T, Arc<Counters>);

@@ -16,6 +16,11 @@ pub(crate) fn is_same_zone(one: &str, other: &str) -> bool {
     !one.is_empty() && one == other
 }
 
+/// Returns `true` if the traffic between two nodes is known to leave a zone, which needs both labels.
+pub(crate) fn crosses_zones(one: &str, other: &str) -> bool {
+    !one.is_empty() && !other.is_empty() && one != other
+}
+
 /// Chooses as many voters as possible, up to `limit`, such that a majority survives the loss of any
 /// zone. With fewer than three zones, no choice does, and the zones are ignored.
 ///

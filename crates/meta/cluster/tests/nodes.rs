@@ -61,6 +61,7 @@ fn start_on(
         data_shards: 1,
         replication_factor: None,
         zone: String::new(),
+        compresses: true,
         replace_after: None,
     };
     let system = SystemOptions {

@@ -102,6 +102,7 @@ impl TestNode {
             data_shards: 1,
             replication_factor: None,
             zone: String::new(),
+            compresses: true,
             replace_after: self.replace_after,
         };
         let system = SystemOptions {

@@ -21,6 +21,7 @@
 //! catch_up       the progress of this replica with its missing records
 //! round_trips    summarizes the times of commits and probes
 //! message        the frames between replicas
+//! compression    the compressed groups for followers in other zones
 //! history        the applied entries of a replica, for comparisons
 //! raft_types     openraft's type configuration
 //! ```
@@ -31,6 +32,7 @@ mod backend;
 mod batching;
 mod catch_up;
 mod client;
+mod compression;
 mod downtime;
 mod error;
 mod followers;

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::Bytes;
+use storage::compression::transit;
 use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, RecordsReply, RecordsRequest};
 use wire::Wire;
 
@@ -64,6 +65,28 @@ pub(crate) enum WirePayload {
     Epoch,
     /// The epoch, the sequence number and the content, which is sent in a frame of its own.
     Group(u64, u64, Bytes),
+    /// A group whose content is a result of [`transit::compress`].
+    Zstd(u64, u64, Bytes),
+}
+
+impl WirePayload {
+    fn content(&mut self) -> Option<&mut Bytes> {
+        match self {
+            Self::Group(_, _, content) | Self::Zstd(_, _, content) => Some(content),
+            Self::Blank | Self::Membership(_) | Self::Epoch => None,
+        }
+    }
+
+    /// Returns the size that the content of a group has after its decompression.
+    fn content_bytes(&self) -> io::Result<usize> {
+        match self {
+            Self::Group(_, _, content) => Ok(content.len()),
+            Self::Zstd(_, _, content) => {
+                transit::declared_length(content).map_err(io::Error::other)
+            }
+            Self::Blank | Self::Membership(_) | Self::Epoch => Ok(0),
+        }
+    }
 }
 
 /// A frame from the node that has connected.
@@ -115,18 +138,16 @@ pub(crate) enum Request {
 }
 
 impl Request {
-    fn contents(&mut self) -> impl Iterator<Item = &mut Bytes> {
+    fn payloads(&mut self) -> impl Iterator<Item = &mut WirePayload> {
         let entries =
             if let Self::Append { entries, .. } = self { &mut entries[..] } else { &mut [] };
-        entries.iter_mut().filter_map(|(_, payload)| match payload {
-            WirePayload::Group(_, _, content) => Some(content),
-            WirePayload::Blank | WirePayload::Membership(_) | WirePayload::Epoch => None,
-        })
+        entries.iter_mut().map(|(_, payload)| payload)
     }
 
     /// Returns the frame of the request, and then the content of each group, which is not copied.
     pub(crate) fn into_frames(mut self) -> Vec<Bytes> {
-        let mut frames: Vec<_> = self.contents().map(std::mem::take).collect();
+        let contents = self.payloads().filter_map(WirePayload::content);
+        let mut frames: Vec<_> = contents.map(std::mem::take).collect();
         frames.insert(0, wire::encode(&self));
         frames
     }
@@ -135,9 +156,10 @@ impl Request {
     pub(crate) async fn receive(receiver: &mut dyn FrameReceiver) -> io::Result<Self> {
         let mut request: Self = decode(&receiver.receive().await?)?;
         let mut bytes = 0;
-        for content in request.contents() {
+        for payload in request.payloads() {
+            let Some(content) = payload.content() else { continue };
             *content = receiver.receive().await?;
-            bytes += content.len();
+            bytes += payload.content_bytes()?;
             if bytes > FRAME_BYTES_MAX {
                 return Err(io::Error::other("the entries of a request exceed the size limit"));
             }
@@ -258,14 +280,57 @@ pub(crate) fn from_wire((id, payload): (WireLogId, WirePayload)) -> io::Result<R
         WirePayload::Group(epoch, sequence, content) => {
             EntryPayload::Group(PlannedGroup { epoch, sequence, content })
         }
+        WirePayload::Zstd(epoch, sequence, compressed) => {
+            let content = transit::decompress(&compressed).map_err(io::Error::other)?.into();
+            EntryPayload::Group(PlannedGroup { epoch, sequence, content })
+        }
     };
     from_stored(Entry { id: entry_id(id.into()), payload })
 }
 
 /// Decodes arbitrary bytes as each message, for the fuzz target.
 pub fn fuzz_frame(frame: &Bytes) {
-    let _ = (decode::<Response>(frame), decode_membership(frame));
+    let _ = (decode::<Response>(frame), decode_membership(frame), transit::decompress(frame));
     if let Ok(Request::Append { entries, .. }) = decode(frame) {
         entries.into_iter().flat_map(from_wire).map(to_wire).for_each(drop);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use futures_util::future::BoxFuture;
+    use storage::compression::block::Backoff;
+    use storage::compression::transit::{BLOCK_BYTES_MAX, Selection};
+
+    use super::*;
+
+    impl FrameReceiver for std::vec::IntoIter<Bytes> {
+        fn receive(&mut self) -> BoxFuture<'_, io::Result<Bytes>> {
+            Box::pin(async { self.next().ok_or_else(|| io::ErrorKind::UnexpectedEof.into()) })
+        }
+    }
+
+    #[test]
+    fn size_limit_of_a_request_applies_to_its_decompressed_entries() {
+        let mut selection = Selection::default();
+        selection.add(0..BLOCK_BYTES_MAX, BLOCK_BYTES_MAX);
+        let zeros = vec![0; BLOCK_BYTES_MAX];
+        let compressed = transit::compress(&zeros, &selection, &mut Backoff::default()).unwrap();
+        let entry = (WireLogId(1, 1, 1), WirePayload::Zstd(0, 0, compressed.into()));
+
+        let is_accepted = |count| {
+            let request = Request::Append {
+                vote: WireVote(1, 1, true),
+                previous: None,
+                commit: None,
+                entries: vec![entry.clone(); count],
+                needed_from: 0,
+            };
+            let mut frames = request.into_frames().into_iter();
+            Request::receive(&mut frames).now_or_never().unwrap().is_ok()
+        };
+        assert!(is_accepted(FRAME_BYTES_MAX / BLOCK_BYTES_MAX));
+        assert!(!is_accepted(FRAME_BYTES_MAX / BLOCK_BYTES_MAX + 1));
     }
 }

@@ -1,8 +1,8 @@
 //! openraft's calls to other replicas.
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,9 +19,10 @@ use openraft::type_config::TypeConfigExt;
 use openraft::{Instant, RaftNetworkFactory, RaftNetworkV2};
 
 use crate::client::{Client, Target, within};
+use crate::compression::CompressedGroups;
 use crate::history::History;
 use crate::local::{Local, call, lock};
-use crate::message::{Request, Response, decode, to_wire};
+use crate::message::{Request, Response, WireLogId, WirePayload, decode, to_wire};
 use crate::raft_types::{LeaderId, LogId, Payload, Proposal, RaftEntry, Runtime, Vote, log_id};
 use crate::state_machine::{Snapshot, SnapshotData};
 use crate::transport::{Channel, Connection, Member, NodeId, Transport};
@@ -35,15 +36,29 @@ pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Network {
-    pub(crate) local: Arc<Local>,
-    pub(crate) transport: Arc<dyn Transport>,
+    local: Arc<Local>,
+    transport: Arc<dyn Transport>,
+    /// The peers own the groups, whose memory is therefore released with the leadership.
+    compressed_groups: Weak<Mutex<CompressedGroups>>,
 }
 
 impl Network {
-    fn peer<C: Runtime>(&self, id: NodeId, member: &Member, channel: Channel) -> Peer {
+    pub(crate) fn new(local: Arc<Local>, transport: Arc<dyn Transport>) -> Self {
+        Self { local, transport, compressed_groups: Weak::new() }
+    }
+
+    fn shared_groups(&mut self) -> Arc<Mutex<CompressedGroups>> {
+        let groups = self.compressed_groups.upgrade().unwrap_or_default();
+        self.compressed_groups = Arc::downgrade(&groups);
+        groups
+    }
+
+    fn peer<C: Runtime>(&mut self, id: NodeId, member: &Member, channel: Channel) -> Peer {
         let target = Target::new(&self.local, &self.transport, id, member);
         let appends = Client::new::<C>(target.clone(), channel);
-        Peer { local: self.local.clone(), target, channel, appends, is_late: Arc::default() }
+        let compressed_groups = self.transport.compresses_for(member).then(|| self.shared_groups());
+        let local = self.local.clone();
+        Peer { local, target, channel, appends, is_late: Arc::default(), compressed_groups }
     }
 }
 
@@ -66,6 +81,8 @@ pub(crate) struct Peer {
     appends: Client,
     /// `true` if the last entries that the follower has acknowledged already had a quorum.
     is_late: Arc<AtomicBool>,
+    /// Present if the follower gets compressed groups.
+    compressed_groups: Option<Arc<Mutex<CompressedGroups>>>,
 }
 
 /// The round of an election. A pre-vote only asks whether the candidate would win.
@@ -160,13 +177,15 @@ impl Peer {
         let last = request.entries.last().map(|entry| entry.log_id);
         let loss_check = LossCheck::before_append(self, request.vote.leader_id, previous);
 
+        let needed_from = self.local.needed_from.load(Ordering::Relaxed);
+        let entries = self.encode_entries(request.entries, needed_from);
         let sent = C::now();
         let response = self.appends.call(Request::Append {
             vote: request.vote.into(),
             previous: request.prev_log_id.map(Into::into),
             commit: request.leader_commit.map(Into::into),
-            entries: request.entries.into_iter().map(to_wire).collect(),
-            needed_from: self.local.needed_from.load(Ordering::Relaxed),
+            entries,
+            needed_from,
         });
 
         let local = self.local.clone();
@@ -212,6 +231,32 @@ impl Peer {
                 | Response::Installed(..)) => Err(unreachable(other.unexpected())),
             }
         }
+    }
+
+    /// Converts entries to the form in which this follower gets them. All replicas have those
+    /// before the index `needed_from`.
+    fn encode_entries(
+        &self,
+        entries: Vec<RaftEntry>,
+        needed_from: u64,
+    ) -> Vec<(WireLogId, WirePayload)> {
+        let Some(groups) = &self.compressed_groups else {
+            return entries.into_iter().map(to_wire).collect();
+        };
+        let mut groups = lock(groups);
+        groups.remove_before(needed_from);
+
+        let encode = |entry: RaftEntry| {
+            let Payload::Normal(Proposal::Group(group)) = &entry.payload else {
+                return to_wire(entry);
+            };
+            let select = || self.local.replica.compressible_parts(group);
+            let Some(content) = groups.compress(entry.log_id, &group.content, select) else {
+                return to_wire(entry);
+            };
+            (entry.log_id.into(), WirePayload::Zstd(group.epoch, group.sequence, content))
+        };
+        entries.into_iter().map(encode).collect()
     }
 
     /// Returns `true` if a request has data that the follower's full disk must not get.

@@ -95,7 +95,7 @@ impl Shard {
         let local = Local::open(replica, timing, new_id).await.map_err(ShardError::failed)?;
 
         let start = || {
-            let network = Network { local: local.clone(), transport: transport.clone() };
+            let network = Network::new(local.clone(), transport.clone());
             let log = LogStore { local: local.clone(), transport: Some(transport.clone()) };
             let state_machine = StateMachine(local.clone());
             Box::pin(Raft::<C>::new(local.id, config.clone(), network, log, state_machine))

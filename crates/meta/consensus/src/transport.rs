@@ -26,7 +26,7 @@ pub struct Member {
 }
 
 /// The kind of traffic on a connection. Each has its own, so that no heartbeat waits behind data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, wire::Wire)]
 pub enum Channel {
     /// Heartbeats, votes and leadership transfers.
     Control,
@@ -77,4 +77,7 @@ pub trait Transport: Send + Sync {
         member: &Member,
         channel: Channel,
     ) -> BoxFuture<'static, io::Result<Connection>>;
+
+    /// Returns `true` if the records in the entries for a replica should be compressed.
+    fn compresses_for(&self, member: &Member) -> bool;
 }

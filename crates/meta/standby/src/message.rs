@@ -3,7 +3,9 @@
 use std::io;
 
 use bytes::Bytes;
-use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, RecordsRequest};
+use storage::compression::block::Backoff;
+use storage::compression::transit;
+use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, RecordsRequest, Replica};
 use wire::Wire;
 
 /// The primary cluster, as the leader of its shard 0 describes it.
@@ -215,7 +217,15 @@ enum EntryKind {
     Blank,
     Membership,
     Epoch,
-    Group { epoch: u64, sequence: u64 },
+    Group {
+        epoch: u64,
+        sequence: u64,
+    },
+    /// A group whose content is a result of [`transit::compress`].
+    Zstd {
+        epoch: u64,
+        sequence: u64,
+    },
 }
 
 /// Returns the header and the content of an entry. The content is not copied.
@@ -231,6 +241,21 @@ pub(crate) fn encode_entry(entry: Entry) -> [Bytes; 2] {
     [wire::encode(&(entry.id, kind)), content]
 }
 
+/// Like [`encode_entry`], but compresses the records of a group if they shrink.
+pub(crate) fn compress_entry(
+    entry: Entry,
+    replica: &dyn Replica,
+    backoff: &mut Backoff,
+) -> [Bytes; 2] {
+    let EntryPayload::Group(group) = &entry.payload else { return encode_entry(entry) };
+    let selection = replica.compressible_parts(group);
+    let Some(content) = transit::compress(&group.content, &selection, backoff) else {
+        return encode_entry(entry);
+    };
+    let kind = EntryKind::Zstd { epoch: group.epoch, sequence: group.sequence };
+    [wire::encode(&(entry.id, kind)), content.into()]
+}
+
 pub(crate) fn decode_entry(header: &Bytes, content: Bytes) -> io::Result<Entry> {
     let (id, kind): (EntryId, EntryKind) = decode(header)?;
     let payload = match kind {
@@ -238,6 +263,10 @@ pub(crate) fn decode_entry(header: &Bytes, content: Bytes) -> io::Result<Entry> 
         EntryKind::Membership => EntryPayload::Membership(content),
         EntryKind::Epoch => EntryPayload::Epoch,
         EntryKind::Group { epoch, sequence } => {
+            EntryPayload::Group(PlannedGroup { epoch, sequence, content })
+        }
+        EntryKind::Zstd { epoch, sequence } => {
+            let content = transit::decompress(&content).map_err(io::Error::other)?.into();
             EntryPayload::Group(PlannedGroup { epoch, sequence, content })
         }
     };

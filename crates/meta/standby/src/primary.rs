@@ -13,13 +13,14 @@ use std::{fmt, io};
 use consensus::{BoxFuture, Connection, Leadership, Shard, call};
 use futures_util::future::try_join_all;
 use model::budget::MemoryBudget;
+use storage::compression::block::Backoff;
 use storage::replica::{EntryId, RecordsRequest, Replica, ReplicaState};
 use tokio::sync::{Mutex, oneshot};
 use wire::Wire;
 
 use crate::message::{
     ClusterInfo, Description, Marked, Point, Promotion, PullReply, Report, Request, Role,
-    encode_entry, refuse,
+    compress_entry, encode_entry, refuse,
 };
 use crate::peer::{Network, Peer, describe_all, within};
 use crate::reports::Reports;
@@ -61,6 +62,9 @@ pub trait PrimaryNode: Send + Sync + fmt::Debug {
 
     /// Returns the promotion that has made this node a cluster node, if it was a standby node.
     fn promotion(&self) -> Option<Promotion>;
+
+    /// Returns `true` if the records in the entries for the standby should be compressed.
+    fn compresses(&self) -> bool;
 
     /// Returns `true` after [`Self::stop`].
     fn is_stopped(&self) -> bool;
@@ -203,7 +207,11 @@ impl Primary {
                 peer.answer(position).await
             }
             Request::Pull { shard, after, to } => match self.begin_pull(shard, after, to).await {
-                Ok(Some(replica)) => send_entries(peer, &*replica, after.index + 1, to).await,
+                Ok(Some(replica)) => {
+                    // Shard 0 has the users and their credentials.
+                    let compression = (shard != 0 && self.node.compresses()).then(Backoff::default);
+                    send_entries(peer, &*replica, after.index + 1, to, compression).await
+                }
                 Ok(None) => peer.answer(Ok(PullReply::Purged)).await,
                 Err(error) => peer.answer::<()>(Err(error)).await,
             },
@@ -436,17 +444,24 @@ async fn call_all<T: Wire>(
     try_join_all(calls).await
 }
 
+/// Sends the entries from the index `from` up to `to`. Their records are compressed if there is a
+/// backoff for that.
 async fn send_entries(
     peer: &mut Peer,
     replica: &dyn Replica,
     mut from: u64,
     to: u64,
+    mut compression: Option<Backoff>,
 ) -> io::Result<()> {
     peer.answer(Ok(PullReply::Entries)).await?;
     while from <= to {
         let entries = call(|done| replica.read(from..to + 1, READ_BYTES, done)).await?;
         from = entries.last().ok_or(io::ErrorKind::NotFound)?.id.index + 1;
-        let frames = entries.into_iter().flat_map(encode_entry).collect();
+        let encode = |entry| match &mut compression {
+            Some(backoff) => compress_entry(entry, replica, backoff),
+            None => encode_entry(entry),
+        };
+        let frames = entries.into_iter().flat_map(encode).collect();
         peer.send(frames).await?;
     }
     Ok(())

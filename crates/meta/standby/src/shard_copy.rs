@@ -25,7 +25,7 @@ use storage_journal::vfs::Vfs;
 use tokio::sync::{Mutex, oneshot, watch};
 
 use crate::frame_file::{self, FrameFile};
-use crate::message::{PullReply, Request, decode_entry, refuse};
+use crate::message::{PullReply, Request, decode_entry, encode_entry, refuse};
 use crate::options::StandbyOptions;
 use crate::peer::Peer;
 use crate::transfer::{Downloaded, Source, Transfer, TransferProgress};
@@ -247,7 +247,8 @@ impl ShardCopy {
         while let Some(end) = self.staged_end().filter(|end| end.index < target.index) {
             let header = source.receive().await?;
             let content = source.receive().await?;
-            let id = decode_entry(&header, content.clone())?.id;
+            let entry = decode_entry(&header, content)?;
+            let id = entry.id;
             if id.index != end.index + 1 {
                 return refuse("the primary site has just purged the next entries");
             }
@@ -258,6 +259,7 @@ impl ShardCopy {
                 Some((_, file)) => file,
                 None => FrameFile::create(&*self.options.files, &self.staged_name())?,
             };
+            let [header, content] = encode_entry(entry);
             file.write(&header)?;
             file.write(&content)?;
             self.staged.entries = Some((id, file));

@@ -279,6 +279,10 @@ impl PrimaryNode for Node {
         self.with_machine(|machine| machine.promotion.clone())
     }
 
+    fn compresses(&self) -> bool {
+        true
+    }
+
     fn is_stopped(&self) -> bool {
         false
     }
@@ -314,6 +318,10 @@ impl PrimaryNode for Process {
 
     fn leader_address(&self, shard: u16) -> Option<String> {
         self.world.leader(ShardId(shard)).map(node_name)
+    }
+
+    fn compresses(&self) -> bool {
+        true
     }
 
     fn is_stopped(&self) -> bool {

@@ -445,6 +445,9 @@ impl Worker {
 
         self.shard_conns.extend(self.direct_routes.dial(&mut self.router));
         for (shard_conn, socket) in self.shard_conns.values() {
+            if self.process.world.has_zones {
+                self.router.enable_compression(*shard_conn);
+            }
             while let output @ [_, ..] = self.router.output(*shard_conn) {
                 let count = output.len();
                 socket.send(output.to_vec());

@@ -379,6 +379,9 @@ pub(crate) struct World {
     pub(crate) activity: Arc<Notify>,
     pub(crate) planted: Option<PlantedFault>,
     pub(crate) data_shards: u16,
+    /// `true` if each node has a zone of its own, and compresses what it sends. Replicas are placed as
+    /// they are without zones.
+    pub(crate) has_zones: bool,
     /// The number of I/O workers of each node.
     pub(crate) workers: u16,
     /// The setting `cluster.replace_after`. It is so short that many faults outlast it.
@@ -453,6 +456,7 @@ impl World {
             activity: Arc::default(),
             planted,
             data_shards,
+            has_zones: planted.is_none() && !seed.is_multiple_of(3),
             workers,
             replace_after,
             tenant_home,

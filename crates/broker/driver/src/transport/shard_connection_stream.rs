@@ -1,6 +1,8 @@
 //! The socket of a shard connection between nodes, with its established TLS connection.
 
 use std::io::{self, BufRead, Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use mio::net::TcpStream;
 use mio::{Interest, Registry, Token};
@@ -13,6 +15,16 @@ const TLS_BUFFER_BYTES: usize = 256 * 1024;
 pub struct ShardConnectionStream {
     socket: TcpStream,
     tls: Option<Box<rustls::Connection>>,
+    cross_zone: Option<CrossZone>,
+}
+
+/// The treatment of a connection to another zone.
+#[derive(Debug)]
+pub struct CrossZone {
+    /// The counter of the bytes that the socket accepts, including those of TLS.
+    pub sent_bytes: Arc<AtomicU64>,
+    /// Whether publishes and deliveries are compressed.
+    pub compresses: bool,
 }
 
 impl ShardConnectionStream {
@@ -29,7 +41,17 @@ impl ShardConnectionStream {
         if let Some(tls) = &mut tls {
             tls.set_buffer_limit(Some(TLS_BUFFER_BYTES));
         }
-        Ok(Self { socket: TcpStream::from_std(socket), tls })
+        Ok(Self { socket: TcpStream::from_std(socket), tls, cross_zone: None })
+    }
+
+    /// Declares that the other node is in another zone.
+    #[must_use]
+    pub fn across_zones(self, cross_zone: CrossZone) -> Self {
+        Self { cross_zone: Some(cross_zone), ..self }
+    }
+
+    pub(crate) fn compresses(&self) -> bool {
+        self.cross_zone.as_ref().is_some_and(|cross_zone| cross_zone.compresses)
     }
 
     pub(crate) fn register(&mut self, registry: &Registry, token: Token) -> io::Result<()> {
@@ -94,8 +116,12 @@ impl ShardConnectionStream {
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         let Some(tls) = &mut self.tls else { return Ok(()) };
         while tls.wants_write() {
-            if tls.write_tls(&mut self.socket)? == 0 {
+            let count = tls.write_tls(&mut self.socket)?;
+            if count == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
+            }
+            if let Some(cross_zone) = &self.cross_zone {
+                cross_zone.sent_bytes.fetch_add(count as u64, Ordering::Relaxed);
             }
         }
         Ok(())

@@ -133,6 +133,10 @@ impl WorkerShardConnections {
             return;
         }
 
+        if stream.compresses() {
+            router.enable_compression(id);
+        }
+
         // Start as readable, because the TLS connection can already hold the first frames.
         let socket = ShardConnectionSocket {
             stream,

@@ -43,6 +43,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     out.gauge("cluster_standby_nodes_behind", help, front.shards.standby_nodes_behind() as u64)?;
 
     encode_traffic(out, front)?;
+    encode_cross_zone_bytes(out, front)?;
     encode_direct_routes(out, front)?;
     super::shards::encode(out, front, &view)
 }
@@ -100,6 +101,16 @@ fn encode_traffic(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Re
     let help =
         "Live and non-persistent messages that a failover or a broken link may have dropped.";
     out.counter("cluster_failover_dropped_messages_total", help, links.failover.dropped_messages)
+}
+
+fn encode_cross_zone_bytes(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
+    let help =
+        "Bytes sent to nodes in other zones and to the standby site, including those of TLS.";
+    let mut family = out.counters("cluster_cross_zone_bytes_total", help)?;
+    for (purpose, bytes) in front.node.cross_zone_bytes() {
+        family.sample(&[("purpose", purpose)], bytes)?;
+    }
+    Ok(())
 }
 
 /// Emits the counters of the direct routes of this node's publishers.

@@ -41,6 +41,9 @@ section! {
         /// The zone of this node, such as an availability zone or a rack. With three or more zones,
         /// every shard survives the loss of one. Kafka clients get it as the rack of the broker.
         pub zone: String = String::new(),
+        /// Whether messages are compressed on their way to another zone or to the standby site.
+        /// Compressed sizes can reveal content to someone who observes that traffic.
+        pub compression: bool = true,
         /// The secret that all nodes share, of at least 32 characters. It authenticates and
         /// encrypts their traffic. Whoever has it controls the cluster and its data.
         pub secret: Secret = Secret::default(),

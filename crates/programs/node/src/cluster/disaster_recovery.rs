@@ -21,7 +21,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use admin_api::{
     Cause, ClusterStandby, ClusterStandbyNode, Health, ObjectRef, Problem, StandbyState,
 };
-use cluster::OtherClusterDialer;
+use cluster::{Node, OtherClusterDialer};
 use config::Config;
 use standby::{BoxFuture, Connection, Inspection, Network};
 use storage::Engine;
@@ -66,10 +66,22 @@ impl Network for ClusterPorts {
     }
 }
 
-fn network(config: &Config) -> io::Result<Arc<dyn Network>> {
+fn dialer(config: &Config) -> io::Result<OtherClusterDialer> {
     let invalid = |(key, reason)| io::Error::other(format!("{key}: {reason}"));
     let secrets = config.cluster.secrets().map_err(invalid)?;
-    Ok(Arc::new(ClusterPorts(OtherClusterDialer::new(&config.node.name, &secrets)?)))
+    OtherClusterDialer::new(&config.node.name, &secrets, config.cluster.other_site.clone())
+}
+
+/// Returns the network of a command.
+fn network(config: &Config) -> io::Result<Arc<dyn Network>> {
+    Ok(Arc::new(ClusterPorts(dialer(config)?)))
+}
+
+/// Returns the network of a running node, whose metrics include its traffic.
+fn node_network(config: &Config, node: &Node) -> io::Result<Arc<dyn Network>> {
+    let mut dialer = dialer(config)?;
+    node.count_traffic_of(&mut dialer);
+    Ok(Arc::new(ClusterPorts(dialer)))
 }
 
 /// Starts the threads for the traffic between the clusters, which must not delay Raft. With two of

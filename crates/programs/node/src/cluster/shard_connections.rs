@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::{Node, PeerStream, Purpose};
-use driver::{ShardConnectionStream, ShardConnections};
+use driver::{CrossZone, ShardConnectionStream, ShardConnections};
 use futures_util::future::join_all;
 
 use super::shards::Shards;
@@ -23,10 +23,11 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Passes the shard connections of other nodes to the workers.
 pub fn accept(node: &Node, shards: Arc<Shards>) {
+    let compresses = node.compresses();
     let accept = move |stream: PeerStream| {
         // The other node tries again if the workers do not know the shard yet.
         let Some(shard_conns) = shards.shard_conns(stream.shard()) else { return };
-        match into_shard_conn(stream) {
+        match into_shard_conn(stream, compresses) {
             Ok((name, stream)) => shard_conns.accept(&name, stream),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a shard connection from another node")
@@ -40,11 +41,12 @@ pub fn accept(node: &Node, shards: Arc<Shards>) {
 /// stopped.
 pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
     let workers = shard_conns.clone();
+    let compresses = node.compresses();
     let accept = move |stream: PeerStream| {
         // The handshake has a field for a shard. A direct connection uses it for the worker's
         // index.
         let worker = stream.shard();
-        match into_shard_conn(stream) {
+        match into_shard_conn(stream, compresses) {
             Ok((name, stream)) => workers.accept_peer(worker, &name, stream),
             Err(error) => {
                 tracing::warn!(%error, "failed to accept a peer connection for direct routes")
@@ -64,7 +66,7 @@ pub async fn serve_direct_routes(node: Node, shard_conns: ShardConnections) {
             let _ = tokio::time::timeout(DISCOVERY_TIMEOUT, async { is_known.await.is_ok() }).await;
 
             let connected = node.connect(&dial.to.node, Purpose::Direct, dial.to.worker).await;
-            match connected.and_then(into_shard_conn) {
+            match connected.and_then(|stream| into_shard_conn(stream, compresses)) {
                 Ok((_, stream)) => shard_conns.attach_peer(&dial, stream),
                 Err(error) => tracing::warn!(
                     %error,
@@ -131,7 +133,8 @@ async fn keep_connected(node: &Node, shard: u16, shard_conns: &ShardConnections,
         }
 
         let dial = |worker| async move {
-            match node.connect(leader, Purpose::Link, shard).await.and_then(into_shard_conn) {
+            let connected = node.connect(leader, Purpose::Link, shard).await;
+            match connected.and_then(|stream| into_shard_conn(stream, node.compresses())) {
                 Ok((_, stream)) => shard_conns.attach(worker, leader, stream),
                 Err(error) => {
                     tracing::debug!(%error, shard, leader, "failed to connect to the leader")
@@ -144,8 +147,18 @@ async fn keep_connected(node: &Node, shard: u16, shard_conns: &ShardConnections,
 }
 
 /// Returns the name of the other node, and the stream in the form that a worker needs.
-fn into_shard_conn(stream: PeerStream) -> io::Result<(String, ShardConnectionStream)> {
+/// `compresses` applies if that node is in another zone.
+fn into_shard_conn(
+    stream: PeerStream,
+    compresses: bool,
+) -> io::Result<(String, ShardConnectionStream)> {
     let name = stream.peer_name().to_owned();
+    let counter = stream.cross_zone_counter();
     let (socket, tls) = stream.into_parts()?;
-    Ok((name, ShardConnectionStream::new(socket, Some(tls))?))
+
+    let mut stream = ShardConnectionStream::new(socket, Some(tls))?;
+    if let Some(sent_bytes) = counter {
+        stream = stream.across_zones(CrossZone { sent_bytes, compresses });
+    }
+    Ok((name, stream))
 }

@@ -375,6 +375,7 @@ fn start_node(
             engine: keys.has_role("engine"),
         },
         zone: keys.zone.clone(),
+        compresses: keys.compression,
         replace_after: keys.replace_after.0.map(|delay| Duration::from_millis(delay.0)),
         version: VERSION.to_owned(),
         timing: timing(config),

@@ -12,7 +12,7 @@ use standby::{ClusterInfo, Primary, PrimaryNode, Promotion, Shard};
 use storage_journal::format::tier_rows::TierEpoch;
 use tokio::runtime::Runtime;
 
-use super::{REPLACED_FILE, former_copy, network, new_runtime};
+use super::{REPLACED_FILE, former_copy, new_runtime, node_network};
 use crate::cluster::view::sum_of_terms;
 use crate::registry::shard_directories::ShardDirectories;
 
@@ -72,6 +72,10 @@ impl PrimaryNode for LocalNode {
 
     fn promotion(&self) -> Option<Promotion> {
         self.promotion.clone()
+    }
+
+    fn compresses(&self) -> bool {
+        self.node.compresses()
     }
 
     fn is_stopped(&self) -> bool {
@@ -135,7 +139,7 @@ impl RunningPrimary {
         });
         runtime.spawn(former_copy::remove_when_replicated(former_copy::path(config), node.clone()));
 
-        let primary = Arc::new(Primary::new(local.clone(), network(config)?, budget));
+        let primary = Arc::new(Primary::new(local.clone(), node_network(config, node)?, budget));
         runtime.spawn(retain_entries(node.clone()));
         let checker = primary.clone();
         let other_site = config.cluster.other_site.clone();

@@ -22,7 +22,7 @@ use storage_object::backup::{LOCK_FILE, ReplacedSites};
 use tokio::runtime::Runtime;
 
 use super::{
-    REPLACED_FILE, REPLACED_SITES, former_copy, network, new_runtime, replaced_sites,
+    REPLACED_FILE, REPLACED_SITES, former_copy, new_runtime, node_network, replaced_sites,
     standby_addresses,
 };
 use crate::cluster::settings::NodeSettings;
@@ -351,7 +351,7 @@ impl RunningStandby {
                 opened: Arc::default(),
                 is_promoted: is_promoted.clone(),
             }),
-            network: network(config)?,
+            network: node_network(config, node)?,
         })?);
 
         let server = standby.clone();
