@@ -4,13 +4,16 @@
 //!  backup    incremental backups of a data directory, their verification and their restore
 //!  store     S3, GCS, Azure and directories, through the `object_store` crate
 //!  limits    the limits on the responses and listings of a store
+//!  counters  the requests and bytes that a provider charges for
 //!  envelope  the checksums or the authenticated encryption of each block of an object
 //! ```
 
 pub mod backup;
+mod counters;
 mod envelope;
 mod limits;
 mod store;
 
+pub use counters::{RequestCounters, RequestKind};
 pub use envelope::Keys;
-pub use store::{RemoteStore, RequestCounters, StoreOptions, describe, open_plain};
+pub use store::{RemoteStore, StoreOptions, describe, open_plain};

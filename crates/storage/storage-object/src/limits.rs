@@ -11,6 +11,8 @@ use object_store::client::{
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStore};
 
+use crate::counters::{BucketCounters, add};
+
 /// The maximum size of a response other than a range, such as one page of a listing.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 /// The size at which the body of an error is cut off.
@@ -47,16 +49,30 @@ impl From<Exceeded> for object_store::Error {
     }
 }
 
-/// An HTTP client that reads each response up to the size that its request allows.
+/// An HTTP client that counts its requests, and reads each response up to the size that its request
+/// allows.
 #[derive(Debug)]
-pub(crate) struct LimitedClient(pub(crate) HttpClient);
+pub(crate) struct LimitedClient {
+    pub(crate) inner: HttpClient,
+    pub(crate) bucket: BucketCounters,
+}
 
 impl LimitedClient {
     async fn execute(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let range_bytes = range_bytes(&request);
         // The length in the response to this method describes the object, and not a body.
         let is_head = request.method() == "HEAD";
-        let (head, body) = self.0.execute(request).await?.into_parts();
+        let sent_bytes = request.body().content_length();
+
+        let counters = &self.bucket.counters;
+        let kind = self.bucket.classify(&request);
+        if let Some(kind) = kind {
+            add(counters.requests(kind), 1);
+        }
+        let (head, body) = self.inner.execute(request).await?.into_parts();
+        if kind.is_some() {
+            add(&counters.sent_bytes, sent_bytes);
+        }
 
         let limit = match range_bytes {
             Some(bytes) if head.status == PARTIAL_CONTENT => bytes,
@@ -77,6 +93,9 @@ impl LimitedClient {
             return Err(Exceeded::Response(limit).into());
         }
         let content = read_beyond(body, limit, announced.unwrap_or(0)).await?;
+        if kind.is_some() {
+            add(&counters.received_bytes, content.len());
+        }
         if content.len() as u64 > limit {
             return Err(Exceeded::Response(limit).into());
         }

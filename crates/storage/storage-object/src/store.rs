@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,6 +22,7 @@ use storage_journal::objects::{
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
+use crate::counters::{BucketCounters, RequestCounters, RequestKind, add};
 use crate::envelope::{self, Keys, corrupt};
 use crate::limits::{self, LimitedClient, METADATA_BYTES_MIN};
 
@@ -33,7 +34,7 @@ const MESSAGE_CHARS_MAX: usize = 600;
 /// only a damaged manifest can name a larger one.
 const READ_BYTES_MAX: u64 = 640 << 20;
 
-type Backend = Arc<dyn object_store::ObjectStore>;
+type Client = Arc<dyn object_store::ObjectStore>;
 
 /// The settings of a store. Missing values come from the usual variables of the provider, such as
 /// `AWS_REGION`, or from the identity of the machine.
@@ -58,27 +59,27 @@ pub struct StoreOptions {
     pub metadata_bytes_max: usize,
 }
 
-/// The requests of a store since it was opened. A repeated attempt is not counted again.
-#[derive(Debug, Default)]
-pub struct RequestCounters {
-    /// Uploads.
-    pub put: AtomicU64,
-    /// Range reads.
-    pub get: AtomicU64,
-    /// Deletions.
-    pub delete: AtomicU64,
-    /// Listings, each of which can have several pages.
-    pub list: AtomicU64,
-    /// Requests that have failed.
-    pub failed: AtomicU64,
-    /// Bytes of successful uploads.
-    pub sent_bytes: AtomicU64,
-    /// Bytes of successful reads.
-    pub received_bytes: AtomicU64,
+/// The client of a store, with its counters.
+struct Backend {
+    client: Client,
+    counters: Arc<RequestCounters>,
+    is_directory: bool,
 }
 
-fn add(counter: &AtomicU64, count: usize) {
-    counter.fetch_add(count as u64, Ordering::Relaxed);
+impl Backend {
+    /// Counts an operation on a directory. The HTTP client counts the requests to any other store.
+    fn count(&self, kind: RequestKind) {
+        if self.is_directory {
+            add(self.counters.requests(kind), 1);
+        }
+    }
+
+    /// Like [`Self::count`], for the bytes of the operation.
+    fn count_bytes(&self, counter: &AtomicU64, bytes: usize) {
+        if self.is_directory {
+            add(counter, bytes);
+        }
+    }
 }
 
 /// A prefix in a bucket, or a directory.
@@ -86,10 +87,9 @@ fn add(counter: &AtomicU64, count: usize) {
 #[debug("RemoteStore({url:?})")]
 pub struct RemoteStore {
     url: String,
-    backend: Backend,
+    backend: Arc<Backend>,
     keys: Arc<Keys>,
     pub(crate) metadata_bytes_max: usize,
-    counters: Arc<RequestCounters>,
     runtime: Handle,
     /// Dropping this ends the thread.
     _stop: oneshot::Sender<()>,
@@ -103,7 +103,10 @@ impl RemoteStore {
     ///
     /// Returns a message for the operator if the URL or the settings are invalid.
     pub fn open(url: &str, options: &StoreOptions) -> Result<Self, String> {
-        let backend = open_plain(url, options)?;
+        let counters = Arc::default();
+        let client = client(url, options, &counters).map_err(|error| describe(&*error))?;
+        let backend =
+            Arc::new(Backend { client, counters, is_directory: url.starts_with("file:") });
 
         let no_thread = |error| format!("failed to start the thread of the object store: {error}");
         let runtime = Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
@@ -117,7 +120,6 @@ impl RemoteStore {
             backend,
             keys: Arc::new(options.keys.clone()),
             metadata_bytes_max: options.metadata_bytes_max.max(METADATA_BYTES_MIN),
-            counters: Arc::default(),
             runtime: handle,
             _stop: stop,
         })
@@ -130,7 +132,7 @@ impl RemoteStore {
 
     /// Returns the counters.
     pub fn counters(&self) -> &RequestCounters {
-        &self.counters
+        &self.backend.counters
     }
 
     /// Returns the encryption keys.
@@ -151,12 +153,17 @@ impl RemoteStore {
         PendingRequest::start(|done| self.delete(&object.name, done)).wait()
     }
 
+    fn range_read(&self, object: &ObjectInfo, range: Range<u64>) -> RangeRead {
+        let backend = self.backend.clone();
+        RangeRead { backend, keys: self.keys.clone(), object: object.clone(), range }
+    }
+
     fn spawn<T: Send + 'static>(
         &self,
         request: impl Future<Output = Result<T, ObjectError>> + Send + 'static,
         done: ObjectCallback<T>,
     ) {
-        let counters = self.counters.clone();
+        let counters = self.backend.counters.clone();
         self.runtime.spawn(async move {
             let result = request.await;
             if result.is_err() {
@@ -169,18 +176,17 @@ impl RemoteStore {
 
 impl ObjectStore for RemoteStore {
     fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
-        add(&self.counters.put, 1);
+        self.backend.count(RequestKind::Put);
         // Encrypt on the caller's thread, so that the store's only thread stays free for reads.
         let stored = self.keys.seal(name, &content);
 
         let backend = self.backend.clone();
-        let counters = self.counters.clone();
         let name = name.to_owned();
         let request = async move {
             let stored = stored.map_err(|reason| corrupt(&name, reason))?;
             let length = stored.len();
-            match backend.put(&Path::from(name.as_str()), stored.into()).await {
-                Ok(_) => add(&counters.sent_bytes, length),
+            match backend.client.put(&Path::from(name.as_str()), stored.into()).await {
+                Ok(_) => backend.count_bytes(&backend.counters.sent_bytes, length),
                 Err(error @ object_store::Error::NotFound { .. }) => {
                     let reason = format!("the bucket does not exist: {}", describe(&error));
                     return Err(ObjectError::Denied(reason));
@@ -203,43 +209,15 @@ impl ObjectStore for RemoteStore {
             return;
         }
 
-        add(&self.counters.get, 1);
-        let backend = self.backend.clone();
-        let counters = self.counters.clone();
-        let keys = self.keys.clone();
-        let object = object.clone();
-        let request = async move {
-            let stored = download(&backend, &object, &range).await?;
-            add(&counters.received_bytes, stored.len());
-            let open_error = match keys.open(&object, &range, &stored) {
-                Ok(content) => return Ok(Bytes::from(content)),
-                Err(error) => error,
-            };
-
-            // The read has failed. The rest only decides whether to report damage or a wrong key.
-            let unconfirmed = match keys.find_unknown(&object, &stored) {
-                // Only one block names an unknown key, which can also be damage.
-                Some(error @ ObjectError::Corrupt { .. }) => error,
-                Some(wrong_key) => return Err(wrong_key),
-                None => return Err(open_error),
-            };
-
-            // Read the adjacent blocks too. If another one names the same key, the key is wrong.
-            let margin = 2 * block_bytes(&object.name);
-            let wider = range.start.saturating_sub(margin)..range.end + margin;
-            let stored = download(&backend, &object, &wider).await?;
-            add(&counters.received_bytes, stored.len());
-            Err(keys.find_unknown(&object, &stored).unwrap_or(unconfirmed))
-        };
-        self.spawn(request, done);
+        self.spawn(self.range_read(object, range).read_from_store(), done);
     }
 
     fn delete(&self, name: &str, done: ObjectCallback<()>) {
-        add(&self.counters.delete, 1);
+        self.backend.count(RequestKind::Delete);
         let backend = self.backend.clone();
         let name = name.to_owned();
         let request = async move {
-            match backend.delete(&Path::from(name.as_str())).await {
+            match backend.client.delete(&Path::from(name.as_str())).await {
                 Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
                 Err(error) => Err(convert(&name, &error)),
             }
@@ -248,12 +226,13 @@ impl ObjectStore for RemoteStore {
     }
 
     fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
-        add(&self.counters.list, 1);
+        self.backend.count(RequestKind::List);
         let backend = self.backend.clone();
         let directory = directory.to_owned();
         let max_bytes = self.metadata_bytes_max;
         let request = async move {
-            let listed = limits::list(&*backend, &Path::from(directory.as_str()), max_bytes).await;
+            let listed =
+                limits::list(&*backend.client, &Path::from(directory.as_str()), max_bytes).await;
             let listed = listed.map_err(|error| convert(&directory, &error))?;
             let objects = listed.into_iter().map(|(path, size)| {
                 let length = envelope::content_length(path.as_ref(), size);
@@ -275,27 +254,34 @@ pub fn open_plain(
     url: &str,
     options: &StoreOptions,
 ) -> Result<Arc<dyn object_store::ObjectStore>, String> {
-    backend(url, options).map_err(|error| describe(&*error))
+    client(url, options, &Arc::default()).map_err(|error| describe(&*error))
 }
 
-/// Gives the HTTP clients of a store its CA certificates and the limits on responses. Setting the
-/// [`ClientOptions`] of a builder instead would discard those from the environment.
+/// Gives the HTTP clients of a store its CA certificates, its counters and the limits on responses.
+/// Setting the [`ClientOptions`] of a builder instead would discard those from the environment.
 #[derive(Debug)]
-struct CaConnector(CaCertificates);
+struct CaConnector {
+    certificates: CaCertificates,
+    bucket: BucketCounters,
+}
 
 impl HttpConnector for CaConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let mut options = options.clone();
-        for der in self.0.certificates().unwrap_or_default() {
+        for der in self.certificates.certificates().unwrap_or_default() {
             let certificate = Certificate::from_der(der)?;
             options = options.with_no_system_certificates(true).with_root_certificate(certificate);
         }
-        let client = ReqwestConnector::default().connect(&options)?;
-        Ok(HttpClient::new(LimitedClient(client)))
+        let inner = ReqwestConnector::default().connect(&options)?;
+        Ok(HttpClient::new(LimitedClient { inner, bucket: self.bucket.clone() }))
     }
 }
 
-fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>> {
+fn client(
+    url: &str,
+    options: &StoreOptions,
+    counters: &Arc<RequestCounters>,
+) -> Result<Client, Box<dyn Error>> {
     let invalid = || {
         format!(
             "invalid URL {url:?}: expected s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, \
@@ -309,24 +295,32 @@ fn backend(url: &str, options: &StoreOptions) -> Result<Backend, Box<dyn Error>>
         return Err(invalid().into());
     }
 
-    let store: Backend = match scheme {
+    let connector = CaConnector {
+        certificates: options.ca_certificates.clone(),
+        bucket: BucketCounters { bucket: bucket.to_owned(), counters: counters.clone() },
+    };
+    let store: Client = match scheme {
         "file" => {
             std::fs::create_dir_all(rest)?;
             return Ok(Arc::new(LocalFileSystem::new_with_prefix(rest)?.with_fsync(true)));
         }
-        "s3" => s3_backend(bucket, options)?,
-        "gs" => gcs_backend(bucket, options)?,
-        "az" => azure_backend(bucket, options)?,
+        "s3" => s3_client(bucket, options, connector)?,
+        "gs" => gcs_client(bucket, options, connector)?,
+        "az" => azure_client(bucket, options, connector)?,
         _ => return Err(invalid().into()),
     };
     Ok(Arc::new(PrefixStore::new(store, Path::parse(prefix)?)))
 }
 
-fn s3_backend(bucket: &str, options: &StoreOptions) -> object_store::Result<Backend> {
+fn s3_client(
+    bucket: &str,
+    options: &StoreOptions,
+    connector: CaConnector,
+) -> object_store::Result<Client> {
     let mut builder = AmazonS3Builder::from_env()
         .with_bucket_name(bucket)
         .with_retry(retry_config())
-        .with_http_connector(CaConnector(options.ca_certificates.clone()));
+        .with_http_connector(connector);
 
     let settings = [
         (AmazonS3ConfigKey::Endpoint, &options.endpoint),
@@ -340,11 +334,15 @@ fn s3_backend(bucket: &str, options: &StoreOptions) -> object_store::Result<Back
     Ok(Arc::new(builder.build()?))
 }
 
-fn gcs_backend(bucket: &str, options: &StoreOptions) -> object_store::Result<Backend> {
+fn gcs_client(
+    bucket: &str,
+    options: &StoreOptions,
+    connector: CaConnector,
+) -> object_store::Result<Client> {
     let mut builder = GoogleCloudStorageBuilder::from_env()
         .with_bucket_name(bucket)
         .with_retry(retry_config())
-        .with_http_connector(CaConnector(options.ca_certificates.clone()));
+        .with_http_connector(connector);
 
     let settings = [
         (GoogleConfigKey::BaseUrl, &options.endpoint),
@@ -356,11 +354,15 @@ fn gcs_backend(bucket: &str, options: &StoreOptions) -> object_store::Result<Bac
     Ok(Arc::new(builder.build()?))
 }
 
-fn azure_backend(container: &str, options: &StoreOptions) -> object_store::Result<Backend> {
+fn azure_client(
+    container: &str,
+    options: &StoreOptions,
+    connector: CaConnector,
+) -> object_store::Result<Client> {
     let mut builder = MicrosoftAzureBuilder::from_env()
         .with_container_name(container)
         .with_retry(retry_config())
-        .with_http_connector(CaConnector(options.ca_certificates.clone()));
+        .with_http_connector(connector);
 
     let settings = [
         (AzureConfigKey::Endpoint, &options.endpoint),
@@ -394,30 +396,69 @@ fn given<K, const N: usize>(
     settings.into_iter().filter_map(|(key, value)| Some((key, value.clone()?)))
 }
 
-/// Reads the stored blocks that contain a range of an object.
-async fn download(
-    backend: &Backend,
-    object: &ObjectInfo,
-    range: &Range<u64>,
-) -> Result<Bytes, ObjectError> {
-    let path = Path::from(object.name.as_str());
-    let range = envelope::stored_range(object, range);
-    let error = match backend.get_range(&path, range.clone()).await {
-        Ok(stored) => return Ok(stored),
-        Err(error) => error,
-    };
+/// A read of a range of an object's content.
+struct RangeRead {
+    backend: Arc<Backend>,
+    keys: Arc<Keys>,
+    object: ObjectInfo,
+    range: Range<u64>,
+}
 
-    // A read beyond the end of a truncated object has no error type of its own, and looks like an
-    // outage. So if the store has answered at all, ask for the object's size to tell them apart.
-    let converted = convert(&object.name, &error);
-    let has_answered = !causes(&error).any(|cause| cause.is::<HttpError>());
-    if has_answered
-        && matches!(converted, ObjectError::Unavailable(_))
-        && backend.head(&path).await.is_ok_and(|meta| meta.size < range.end)
-    {
-        return Err(ObjectError::truncated(&object.name));
+impl RangeRead {
+    async fn read_from_store(self) -> Result<Bytes, ObjectError> {
+        let stored = self.download(envelope::stored_range(&self.object, &self.range)).await?;
+        self.verify(&stored).await
     }
-    Err(converted)
+
+    /// Reads a range of the stored form of the object.
+    async fn download(&self, stored_range: Range<u64>) -> Result<Bytes, ObjectError> {
+        let backend = &self.backend;
+        let name = &self.object.name;
+        let path = Path::from(name.as_str());
+        backend.count(RequestKind::Get);
+        let error = match backend.client.get_range(&path, stored_range.clone()).await {
+            Ok(stored) => {
+                backend.count_bytes(&backend.counters.received_bytes, stored.len());
+                return Ok(stored);
+            }
+            Err(error) => error,
+        };
+
+        // A read beyond the end of a truncated object has no error type of its own, and looks like an
+        // outage. So if the store has answered at all, ask for the object's size to tell them apart.
+        let converted = convert(name, &error);
+        let has_answered = !causes(&error).any(|cause| cause.is::<HttpError>());
+        if has_answered && matches!(converted, ObjectError::Unavailable(_)) {
+            backend.count(RequestKind::Head);
+            if backend.client.head(&path).await.is_ok_and(|meta| meta.size < stored_range.end) {
+                return Err(ObjectError::truncated(name));
+            }
+        }
+        Err(converted)
+    }
+
+    /// Returns the content of the downloaded blocks, or finds the reason why they are unreadable.
+    async fn verify(&self, stored: &[u8]) -> Result<Bytes, ObjectError> {
+        let Self { keys, object, range, .. } = self;
+        let open_error = match keys.open(object, range, stored) {
+            Ok(content) => return Ok(Bytes::from(content)),
+            Err(error) => error,
+        };
+
+        // The read has failed. The rest only decides whether to report damage or a wrong key.
+        let unconfirmed = match keys.find_unknown(object, stored) {
+            // Only one block names an unknown key, which can also be damage.
+            Some(error @ ObjectError::Corrupt { .. }) => error,
+            Some(wrong_key) => return Err(wrong_key),
+            None => return Err(open_error),
+        };
+
+        // Read the adjacent blocks too. If another one names the same key, the key is wrong.
+        let margin = 2 * block_bytes(&object.name);
+        let wider = range.start.saturating_sub(margin)..range.end + margin;
+        let stored = self.download(envelope::stored_range(object, &wider)).await?;
+        Err(keys.find_unknown(object, &stored).unwrap_or(unconfirmed))
+    }
 }
 
 fn convert(name: &str, error: &object_store::Error) -> ObjectError {
@@ -461,6 +502,17 @@ mod tests {
         Keys::new(secret.map(|byte| [byte; 32]).as_ref().map(|key| &key[..]), &[], false).unwrap()
     }
 
+    fn in_memory(key: Option<u8>) -> RemoteStore {
+        let options = StoreOptions { keys: keys(key), ..StoreOptions::default() };
+        let client = Arc::new(InMemory::new());
+        let backend = Arc::new(Backend { client, counters: Arc::default(), is_directory: true });
+        RemoteStore { backend, ..RemoteStore::open("gs://bucket", &options).unwrap() }
+    }
+
+    fn put_stored(store: &RemoteStore, stored: Vec<u8>) {
+        store.runtime.block_on(store.backend.client.put(&Path::from(NAME), stored.into())).unwrap();
+    }
+
     /// Writes an object with the first key, changes its stored bytes, and reads a range with the second.
     fn read(
         [writer, reader]: [Option<u8>; 2],
@@ -470,10 +522,8 @@ mod tests {
     ) -> Result<Bytes, ObjectError> {
         let mut stored = keys(writer).seal(NAME, &vec![7; blocks * BLOCK]).unwrap();
         change(&mut stored);
-        let options = StoreOptions { keys: keys(reader), ..StoreOptions::default() };
-        let backend = Arc::new(InMemory::new());
-        let store = RemoteStore { backend, ..RemoteStore::open("gs://bucket", &options).unwrap() };
-        store.runtime.block_on(store.backend.put(&Path::from(NAME), stored.into())).unwrap();
+        let store = in_memory(reader);
+        put_stored(&store, stored);
         let object = ObjectInfo { name: NAME.to_owned(), length: (blocks * BLOCK) as u64 };
         let range = range.start as u64..range.end as u64;
         PendingRequest::start(|done| store.get(&object, range, done)).wait()

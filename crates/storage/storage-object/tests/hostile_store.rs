@@ -5,11 +5,12 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use storage_journal::objects::{ObjectError, ObjectInfo, ObjectStore as _, PendingRequest};
 use storage_object::backup::Repository;
-use storage_object::{RemoteStore, StoreOptions};
+use storage_object::{RemoteStore, RequestKind, StoreOptions};
 
 /// The number of responses after which the server stops, so that a missing limit cannot hang a test.
 const RESPONSES_MAX: usize = 200;
@@ -101,4 +102,13 @@ fn manifest_is_not_downloaded_when_it_is_listed_with_a_huge_size() {
 fn object_is_corrupt_when_no_server_writes_its_length() {
     let store = store("200 OK", String::new(), 0);
     assert!(matches!(get(&store, 1 << 40), ObjectError::Corrupt { .. }));
+}
+
+#[test]
+fn counters_include_each_retry_and_the_request_for_the_size() {
+    let store = store("503 Slow Down", String::new(), 0);
+    get(&store, 1);
+    let count = |kind| store.counters().requests(kind).load(Ordering::Relaxed);
+    assert!(count(RequestKind::Get) > 1 && count(RequestKind::Head) > 1);
+    assert_eq!(store.counters().failed.load(Ordering::Relaxed), 1);
 }

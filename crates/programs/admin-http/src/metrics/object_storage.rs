@@ -4,6 +4,7 @@ use std::fmt;
 
 use super::encoder::MetricsEncoder;
 use node::registry::object_storage::ObjectStorage;
+use storage_object::RequestKind;
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> fmt::Result {
     let tier = storage.tier.as_ref();
@@ -13,21 +14,17 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
         backups.map(|backups| ("backup", backups.repository().store().counters())),
     ];
 
-    let help = "Requests to the store of the object tier or of the backups.";
+    let help = "Requests to the store of the object tier or of the backups, with each retry and \
+                each page of a listing.";
     let mut family = out.counters("object_store_requests_total", help)?;
     for (store, stats) in stores.iter().flatten() {
-        let operations = [
-            ("put", &stats.put),
-            ("get", &stats.get),
-            ("delete", &stats.delete),
-            ("list", &stats.list),
-        ];
-        for (operation, counter) in operations {
-            family.sample(&[("store", store), ("operation", operation)], counter)?;
+        for kind in RequestKind::ALL {
+            family.sample(&[("store", store), ("operation", kind.name())], stats.requests(kind))?;
         }
     }
 
-    let mut family = out.counters("object_store_failures_total", "Requests that have failed.")?;
+    let help = "Operations on an object store that have failed after their last attempt.";
+    let mut family = out.counters("object_store_failures_total", help)?;
     for (store, stats) in stores.iter().flatten() {
         family.sample(&[("store", store)], &stats.failed)?;
     }
