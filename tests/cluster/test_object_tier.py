@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from harness import tier
+from harness import kafka_tier, tier
 from harness.api import Api
 from harness.cluster import Cluster
 from harness.ctl import Ctl
@@ -40,6 +40,16 @@ def await_eviction(cluster):
         return evicted > 0 and tier.has_no_record(node.metric("robust_storage_data_file_bytes"))
 
     wait_until(lambda: all(map(is_evicted, cluster.running())), "every replica has evicted its data files", 40)
+
+
+@pytest.mark.slow
+def test_kafka_admin_client_sees_the_tiers_of_all_shards(tmp_path):
+    settings = kafka_tier.SETTINGS | {"tier.url": f"file://{tmp_path}/tier"}
+    with contextlib.closing(Cluster(tmp_path, data_shards=2, more=to_toml(settings))) as cluster:
+        node = cluster.found(4).settle()
+        cluster.balance()
+        kafka_tier.check_offsets_and_sizes(node, partitions=4, replicas=3)
+        assert len({partition["shard"] for partition in Api(node).get("streams/events")["partition_details"]}) == 2
 
 
 def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_path):

@@ -13,7 +13,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 from nats.js.api import ConsumerConfig
 
-from harness import cold_reads, devices, kafka, librdkafka, tier
+from harness import cold_reads, devices, kafka, kafka_tier, librdkafka, tier
 from harness.amqp import Consumer, connect
 from harness.api import Api
 from harness.config import render
@@ -163,6 +163,11 @@ def test_local_retention_of_a_stream_overrides_the_default(tiered):
     assert metric(server, cold_reads.RECEIVED) < limit
     check_kafka(server, "brief", COUNT)
     assert metric(server, cold_reads.RECEIVED) > limit
+
+
+def test_kafka_admin_client_sees_the_offsets_and_sizes_of_each_tier(configured, tmp_path):
+    server = configured(to_toml(kafka_tier.SETTINGS | {"tier.url": f"file://{tmp_path}/tier"}))
+    kafka_tier.check_offsets_and_sizes(server, partitions=2, replicas=1)
 
 
 def test_client_history_does_not_keep_evicted_records_on_the_disk(tiered):

@@ -241,16 +241,23 @@ fn add_unanswered_offsets(
 /// Asks for the contents of the partitions on a page for which `shard_of` returns another shard.
 pub(crate) fn split_contents(
     page: StreamPage,
+    detail: &StreamDetail,
     shard_of: impl Fn(&Bytes, u32) -> Option<ShardId>,
 ) -> (Merge, Parts) {
+    // A page lists no subjects and no deleted offsets, even if its request asks for them.
+    let detail = if let StreamDetail::Contents { .. } = detail {
+        &StreamDetail::Contents { subjects: None, deleted: false }
+    } else {
+        detail
+    };
+
     let mut positions = Vec::new();
     let mut parts = Vec::new();
     for (position, details) in page.partitions.iter().enumerate() {
         let name = &details.declaration.name;
         if let Some(shard) = shard_of(name, details.partition) {
             let selector = StreamSelector::One(StreamRef::Name(name.clone()), details.partition);
-            let detail = StreamDetail::Contents { subjects: None, deleted: false };
-            let inspect = ReadRequest::Inspect(InspectStreams { selector, detail });
+            let inspect = ReadRequest::Inspect(InspectStreams { selector, detail: detail.clone() });
             positions.push(position);
             parts.push((shard, Request::Read(inspect)));
         }

@@ -29,27 +29,21 @@ struct OffsetLookup {
     position: Position,
 }
 
-/// The meaning of the timestamp field of a request.
-enum OffsetQuery {
-    Position(Position),
-    /// An offset that exists only with tiered storage.
-    TieredStorage,
-    Unknown,
-}
-
-fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> OffsetQuery {
-    match timestamp {
-        LATEST if is_uncommitted => OffsetQuery::Position(Position::HighWatermark),
-        MAX_TIMESTAMP if is_uncommitted => OffsetQuery::Position(Position::UncommittedMaxTimestamp),
-        0.. if is_uncommitted => OffsetQuery::Position(Position::UncommittedTime(timestamp)),
-        LATEST => OffsetQuery::Position(Position::Latest),
-        // Clients see all data as local.
-        EARLIEST | EARLIEST_LOCAL => OffsetQuery::Position(Position::Earliest),
-        MAX_TIMESTAMP => OffsetQuery::Position(Position::MaxTimestamp),
-        LATEST_TIERED | EARLIEST_PENDING_UPLOAD => OffsetQuery::TieredStorage,
-        0.. => OffsetQuery::Position(Position::Time(timestamp)),
-        _ => OffsetQuery::Unknown,
-    }
+/// Returns the meaning of the timestamp field of a request, if it has one.
+fn parse_timestamp(timestamp: i64, is_uncommitted: bool) -> Option<Position> {
+    Some(match timestamp {
+        LATEST if is_uncommitted => Position::HighWatermark,
+        MAX_TIMESTAMP if is_uncommitted => Position::UncommittedMaxTimestamp,
+        0.. if is_uncommitted => Position::UncommittedTime(timestamp),
+        LATEST => Position::Latest,
+        EARLIEST => Position::Earliest,
+        MAX_TIMESTAMP => Position::MaxTimestamp,
+        EARLIEST_LOCAL => Position::EarliestLocal,
+        LATEST_TIERED => Position::LatestTiered,
+        EARLIEST_PENDING_UPLOAD => Position::EarliestPendingUpload,
+        0.. => Position::Time(timestamp),
+        _ => return None,
+    })
 }
 
 pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> ListOffsetsResponse {
@@ -76,13 +70,8 @@ pub(crate) async fn handle(request: ListOffsetsRequest, cx: TaskContext) -> List
             match check_epoch(partition.current_leader_epoch, cx.node()).and(number) {
                 Err(code) => result.error_code = code.into(),
                 Ok(number) => match parse_timestamp(partition.timestamp, reads_uncommitted) {
-                    // The offsets of Kafka's tiered storage do not exist here, so the result stays
-                    // -1.
-                    OffsetQuery::TieredStorage => {}
-                    OffsetQuery::Unknown => {
-                        result.error_code = ErrorCode::UnsupportedVersion.into();
-                    }
-                    OffsetQuery::Position(position) => {
+                    None => result.error_code = ErrorCode::UnsupportedVersion.into(),
+                    Some(position) => {
                         pending.push(OffsetLookup {
                             topic_index: topics.len(),
                             result_index: results.len(),

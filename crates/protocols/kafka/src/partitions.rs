@@ -23,7 +23,7 @@ use kafka_codec::{ErrorCode, Text};
 use crate::error;
 use crate::fetch::check_epoch;
 use crate::metadata::text;
-use crate::placement::{is_node, leader_epoch};
+use crate::placement::{Placement, is_node, leader_epoch};
 use crate::produce::signed;
 use crate::task::TaskContext;
 
@@ -87,6 +87,9 @@ fn check_topic(
 }
 
 /// Handles DescribeLogDirs. It reads the partitions that the client can describe, page by page.
+///
+/// As in Kafka, a broker lists only its own replicas, and their sizes leave out the records that are
+/// only in the object tier (KIP-405). The sizes are those on the leader of each shard.
 pub(crate) async fn describe_log_dirs(
     request: DescribeLogDirsRequest,
     cx: TaskContext,
@@ -98,11 +101,12 @@ pub(crate) async fn describe_log_dirs(
             .collect()
     });
 
+    let placement = Placement::of(&cx.peer);
     let mut topics = Vec::<DescribeLogDirsTopic>::new();
     let mut skip = 0;
     loop {
         let selector = StreamSelector::Page { overlapping: None, skip, limit: u32::MAX };
-        let inspect = InspectStreams { selector, detail: StreamDetail::Bounds };
+        let inspect = InspectStreams { selector, detail: StreamDetail::LocalBytes };
         let reply = cx.call(Call::inspect_streams(inspect)).await;
         let Ok(page) = reply else {
             let error_code = ErrorCode::KafkaStorageError.into();
@@ -115,11 +119,16 @@ pub(crate) async fn describe_log_dirs(
             let is_wanted = wanted
                 .as_ref()
                 .is_none_or(|wanted| wanted.contains(&(name.clone(), partition_index)));
-            if !is_wanted {
+            let assignment = placement.assignment_on(
+                &details.declaration.name,
+                details.partition,
+                details.shard,
+            );
+            if !is_wanted || !assignment.replicas.contains(&cx.node().id()) {
                 continue;
             }
 
-            let partition_size = signed(details.contents.bytes);
+            let partition_size = signed(details.contents.local_bytes);
             let partition =
                 DescribeLogDirsPartition { partition_index, partition_size, ..Default::default() };
             match topics.last_mut().filter(|topic| topic.name == name) {

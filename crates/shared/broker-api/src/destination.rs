@@ -166,7 +166,7 @@ impl ReadRequest {
                 }
                 (
                     StreamSelector::Page { .. },
-                    StreamDetail::Contents { .. } | StreamDetail::Usage,
+                    StreamDetail::Contents { .. } | StreamDetail::LocalBytes | StreamDetail::Usage,
                 ) => Destination::Several(Spread::EachShard),
                 (
                     StreamSelector::Page { .. },

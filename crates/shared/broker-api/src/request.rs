@@ -314,6 +314,12 @@ pub enum Position {
     /// This offset plus the number of offsets that forced promotions have skipped between it and
     /// `Latest`. The result serves only to compute a lag, because it can be after unread records.
     LagOrigin(u64),
+    /// The offset from which the leader has all records on its disk (KIP-405).
+    EarliestLocal,
+    /// The last offset in the object tier, if any (KIP-1005).
+    LatestTiered,
+    /// The first offset that awaits its upload, if there is an object tier (KIP-1023).
+    EarliestPendingUpload,
 }
 
 impl Position {

@@ -373,6 +373,8 @@ pub enum StreamDetail {
     Deleted(Range<u64>),
     /// Like `Bounds`, with [`StreamPage::usage`].
     Usage,
+    /// Like `Bounds`, with [`PartitionContents::local_bytes`].
+    LocalBytes,
     /// Like `Bounds`, with the timestamps and the number of subjects.
     Contents {
         /// Also lists the subjects that match a filter, after skipping a number of them. This needs
@@ -441,6 +443,9 @@ pub struct PartitionContents {
     pub records: u64,
     /// The approximate size of the stored records in bytes.
     pub bytes: u64,
+    /// For [`StreamDetail::LocalBytes`], the space that the records take on the leader's disk, in
+    /// bytes. It is 0 if their shard has not answered.
+    pub local_bytes: u64,
     /// The number of shared consumers.
     pub consumers: u64,
     /// The id and the first offset of the recent epochs, oldest first (ADR 111). They are listed only

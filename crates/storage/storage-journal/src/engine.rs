@@ -478,6 +478,11 @@ impl Engine for JournalEngine {
         self.read_state.state().index_memory(tenant)
     }
 
+    fn tier_bounds(&self, log: LogId) -> Option<storage::TierBounds> {
+        self.read_state.tier()?;
+        Some(crate::read_state::tier_bounds(&self.read_state.state(), log))
+    }
+
     fn stored_bytes(&self) -> BTreeMap<u32, storage::StoredBytes> {
         crate::read_state::stored_bytes(&self.read_state)
     }

@@ -18,7 +18,7 @@ use storage::replica::{Completeness, RecordRange};
 use storage::state::{Extent, State, memory_metric};
 use storage::{EngineStats, Health, LogId, LostOffsets, Metric, Offset};
 
-pub(crate) use self::evicted::{object_extents, stored_bytes};
+pub(crate) use self::evicted::{object_extents, stored_bytes, tier_bounds};
 pub(crate) use self::log_reader::LogReader;
 pub(crate) use self::tail_cache::CommittedBatch;
 use self::tail_cache::TailCache;

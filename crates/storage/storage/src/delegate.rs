@@ -32,6 +32,8 @@ macro_rules! delegate_log_methods {
             fn producers() -> Vec<ProducerStatus>;
             fn bounds() -> Option<Bounds>;
             fn compressed_share() -> f64;
+            fn local_bytes() -> u64;
+            fn tier_bounds() -> Option<TierBounds>;
             fn seek_isolated(timestamp_ms: i64, isolation: Isolation)
                 -> Result<Option<(Offset, i64)>, ReadError>;
             fn last(filter: &Filter) -> Result<Option<Offset>, ReadError>;
@@ -76,6 +78,7 @@ macro_rules! state_queries {
             fn producers($log: LogId) -> Vec<ProducerStatus>;
             fn bounds($log: LogId) -> Option<Bounds>;
             fn compressed_share($log: LogId) -> f64;
+            fn local_bytes($log: LogId) -> u64;
             fn deleted($log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
             fn excluded($log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
             fn acked_offsets($log: LogId) -> Option<Vec<Range<Offset>>>;

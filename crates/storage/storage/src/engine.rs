@@ -29,6 +29,7 @@ pub use self::damage::{Damage, LostOffsets};
 pub use self::errors::{ReadError, SubmitError};
 use crate::conditions::AppendRules;
 use crate::epochs;
+use crate::extent::TierBounds;
 use crate::log_part::{LogPart, PartRequest};
 use crate::ranges;
 use crate::removals::RemovalReason;
@@ -973,6 +974,18 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// It is above 0 and at most 1. This visits all extents of the log.
     fn compressed_share(&self, _log: LogId) -> f64 {
         1.0
+    }
+
+    /// Returns the disk space of the local records of a log in bytes, after compression. This visits
+    /// all extents of the log.
+    fn local_bytes(&self, log: LogId) -> u64 {
+        self.bounds(log).map_or(0, |bounds| bounds.bytes)
+    }
+
+    /// Returns how much of a log is in the object tier, or `None` if the engine has none. This
+    /// visits all extents of the log.
+    fn tier_bounds(&self, _log: LogId) -> Option<TierBounds> {
+        None
     }
 
     /// Waits for all submitted writes, syncs them and rejects further writes. Reads still work.

@@ -1,4 +1,4 @@
-//! An entry in the index of a log.
+//! An entry in the index of a log, and the offsets at which its tiers end.
 
 use std::ops::Range;
 
@@ -6,6 +6,15 @@ use crate::ranges;
 
 /// The value of [`Extent::section`] for an evicted extent that awaits a refill.
 const AWAITS_REFILL: (u64, u32) = (0, 1);
+
+/// The part of a log that is in the object tier. Both offsets can be below the start of the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TierBounds {
+    /// The offset after the last record that this replica has only in the object tier, or 0.
+    pub evicted_end: u64,
+    /// The offset after the last uploaded record, or 0. It is at least `evicted_end`.
+    pub uploaded_end: u64,
+}
 
 /// The batches of one log in one data file, from `base` to `last`. Any gap between them contains no
 /// visible record.

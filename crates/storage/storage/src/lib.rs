@@ -55,6 +55,7 @@ pub use blocking::{
 pub use conditions::{AppendRules, CONDITION_SUBJECTS_MAX, FailedCondition, Superseded};
 pub use downloads::{DownloadGuard, Downloads};
 pub use engine::*;
+pub use extent::TierBounds;
 pub use format::{batch, compression, record};
 pub use log_part::{EvictedRecords, LogPart, PartRequest};
 pub use measure::measure;

@@ -19,6 +19,7 @@ use crate::engine::{
     Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredBytes,
     StoredCursor, SubjectSpan, SubmitError, Table, WriteBatch,
 };
+use crate::extent::TierBounds;
 use crate::log_part::{LogPart, PartRequest};
 use crate::transaction::{Isolation, ProducerStatus};
 

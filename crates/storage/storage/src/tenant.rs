@@ -22,6 +22,7 @@ use crate::engine::{
     Offset, Op, ReadError, ReadLimits, Reference, RetentionPolicy, StoredBatch, StoredCursor,
     SubjectSpan, SubmitError, Table, WriteBatch,
 };
+use crate::extent::TierBounds;
 use crate::log_part::{LogPart, PartRequest};
 use crate::namespace::{LOG_BITS, ROWS, shared_key, tenant_of_log};
 use crate::transaction::{Isolation, ProducerStatus};

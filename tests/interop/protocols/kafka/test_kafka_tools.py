@@ -10,10 +10,13 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
 
+from harness import cold_reads
 from harness.kafka import bootstrap, finish, java, kcat, running_java
 from harness.kafka_broker import KafkaBroker
 from harness.mqtt import Client
 from harness.paths import CLIENTS
+from harness.populated import uses_other_engine
+from harness.s3 import to_toml
 from harness.server import HOST, reserve_port
 from harness.waiting import wait_until
 
@@ -38,6 +41,20 @@ def test_the_command_line_tools_succeed(configured):
         if not is_expected:
             failures.append(f"{line}\n{output[:600]}")
     assert not failures, "\n".join(failures)
+
+
+@pytest.mark.skipif(uses_other_engine(), reason="only the journal engine has an object tier")
+def test_the_command_line_tools_see_the_object_tier(configured, tmp_path):
+    server = configured(to_toml(cold_reads.SETTINGS | {"tier.url": f"file://{tmp_path}/tier"}))
+    cold_reads.Topic(server, "events", 1).append(10)
+    cold_reads.await_upload(server)
+
+    def run(tool, *arguments):
+        return finish(java(f"org.apache.kafka.tools.{tool}", "--bootstrap-server", bootstrap(server), *arguments))
+
+    for time, offset in (("earliest-local", 10), ("latest-tiered", 9), ("earliest-pending-upload", 10)):
+        assert run("GetOffsetShell", "--topic", "events", "--time", time).strip() == f"events:0:{offset}"
+    assert '"partition":"events-0","size":0,' in run("LogDirsCommand", "--describe", "--topic-list", "events")
 
 
 def test_the_calls_of_web_interfaces_succeed(own_server):

@@ -43,6 +43,9 @@ pub(crate) fn fill_contents(
     contents: &mut PartitionContents,
 ) -> Result<(), ReadError> {
     fill_bounds(engine, log, contents);
+    if *detail == StreamDetail::LocalBytes {
+        contents.local_bytes = engine.local_bytes(log);
+    }
     let StreamDetail::Contents { subjects, deleted } = detail else { return Ok(()) };
     if contents.records == 0 {
         contents.first = contents.end;

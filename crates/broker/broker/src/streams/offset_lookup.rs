@@ -74,6 +74,21 @@ impl OffsetSearch {
             }
             Position::Resume(offset) => resume_offset(engine, &self.source, offset)?,
             Position::LagOrigin(offset) => lag_origin(engine, &self.source, offset)?,
+            Position::EarliestLocal => match tier_offsets(engine, &self.source)? {
+                Some(tier) => tier.first_local,
+                None => self.source.start_offset(engine)?,
+            },
+            Position::LatestTiered => {
+                let tier = tier_offsets(engine, &self.source)?;
+                let Some(last) = tier.and_then(|tier| tier.uploaded.max()) else {
+                    return Ok(Break(None));
+                };
+                last
+            }
+            Position::EarliestPendingUpload => match tier_offsets(engine, &self.source)? {
+                Some(tier) => tier.uploaded.end,
+                None => return Ok(Break(None)),
+            },
             Position::Time(_) | Position::MaxTimestamp => {
                 return self.search_timestamps(engine, Isolation::Committed);
             }
@@ -200,6 +215,33 @@ pub(crate) fn find_position(
             return Ok(located);
         }
     }
+}
+
+/// The offsets of a partition in each tier. They lie between its start and its high watermark.
+struct TierOffsets {
+    first_local: u64,
+    uploaded: Range<u64>,
+}
+
+/// Returns the offsets of a partition in each tier, or `None` if there is no object tier.
+fn tier_offsets(
+    engine: &dyn Engine,
+    source: &PartitionSource,
+) -> Result<Option<TierOffsets>, ReadError> {
+    let Some(mut tier) = engine.tier_bounds(source.log()) else { return Ok(None) };
+    if let Some(older) = source.older()
+        && let Some(of_older) = engine.tier_bounds(older.log)
+    {
+        tier.evicted_end = tier.evicted_end.max(of_older.evicted_end.min(older.until));
+        tier.uploaded_end = tier.uploaded_end.max(of_older.uploaded_end.min(older.until));
+    }
+
+    // The log of a view has the records of other subjects before and after those of the view.
+    let start = source.start_offset(engine)?;
+    let end = source.high_watermark(engine, source.topic_bounds(engine)?.end);
+    let within = |offset: u64| offset.min(end).max(start);
+    let uploaded = start..within(tier.uploaded_end);
+    Ok(Some(TierOffsets { first_local: within(tier.evicted_end), uploaded }))
 }
 
 /// Returns the ascending offsets that forced promotions have skipped in the logs of a partition.

@@ -53,7 +53,7 @@ impl LocalClients {
 fn can_span_shards(request: &Request) -> bool {
     let Request::Read(ReadRequest::Inspect(inspect)) = request else { return false };
     matches!(inspect.selector, StreamSelector::Page { .. })
-        && matches!(inspect.detail, StreamDetail::Contents { .. })
+        && matches!(inspect.detail, StreamDetail::Contents { .. } | StreamDetail::LocalBytes)
 }
 
 impl LocalState {

@@ -447,7 +447,7 @@ impl ShardRouter {
             shards.retain(|shard| *shard != home);
             split::split_usage(page, &shards)
         } else {
-            split::split_contents(page, |name, partition| {
+            split::split_contents(page, detail, |name, partition| {
                 let shard =
                     self.placements.find(tenant, StreamKey::Name(name))?.shard(partition)?;
                 (shard != home && self.paths.is_available(shard)).then_some(shard)

@@ -19,7 +19,7 @@ use storage::{LogId, Offset, WriteMode};
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, Entry, FlushedBatch};
 use crate::files::memory_file::MemoryFile;
-use crate::read_state::{ReadState, object_extents};
+use crate::read_state::{ReadState, object_extents, tier_bounds};
 use crate::wal::BatchLocation;
 
 /// The start of a part of a recovery image with records. No row has an empty key.
@@ -102,8 +102,7 @@ fn measure(state: &State<BatchLocation>, log: LogId) -> Option<Candidate> {
     let need = need_of(state, log)?;
     let end = state.row(log)?.next;
     let extents = state.extents(log);
-    let last_evicted = extents.iter().rfind(|extent| extent.is_evicted());
-    let from = uploaded_end(state, log, last_evicted.map_or(0, |extent| extent.last + 1));
+    let from = tier_bounds(state, log).uploaded_end;
 
     // The estimate assumes that the records of an extent have the same size.
     let uploaded_bytes = extents.iter().map(|extent| {

@@ -14,6 +14,7 @@ use storage::state::query::{FetchError, Search, WantedPart};
 use storage::state::{DeletedOffsets, Extent, State};
 use storage::{
     Downloads, LogId, NonBlocking, Offset, ReadError, ReadSource, StoredBatch, StoredBytes,
+    TierBounds,
 };
 
 use super::ReadState;
@@ -47,6 +48,16 @@ pub(crate) fn object_extents(
         }
         Some(found)
     })
+}
+
+/// Returns the offsets of a log up to which its records are evicted and uploaded.
+pub(crate) fn tier_bounds(state: &State<BatchLocation>, log: LogId) -> TierBounds {
+    let last_evicted = state.extents(log).into_iter().rfind(Extent::is_evicted);
+    let evicted_end = last_evicted.map_or(0, |extent| extent.last + 1);
+    // Objects hold all evicted records, so only the later rows must be visited.
+    let last_uploaded = object_extents(state, log, evicted_end).flatten().last();
+    let uploaded_end = last_uploaded.map_or(evicted_end, |found| found.extent.last + 1);
+    TierBounds { evicted_end, uploaded_end }
 }
 
 /// Splits offsets into the ranges that objects hold and the others.

@@ -114,6 +114,11 @@ impl<P: Location> State<P> {
         tenants
     }
 
+    /// See [`crate::Engine::local_bytes`].
+    pub fn local_bytes(&self, id: LogId) -> u64 {
+        self.logs.get(id).map_or(0, |log| local_sizes(log.bytes, log.extents()).local_compressed)
+    }
+
     /// See [`crate::Engine::compressed_share`].
     pub fn compressed_share(&self, id: LogId) -> f64 {
         let Some(log) = self.logs.get(id) else { return 1.0 };

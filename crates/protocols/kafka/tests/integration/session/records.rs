@@ -391,7 +391,9 @@ fn list_offsets_finds_offsets_by_position_and_time() {
         (-1, Position::HighWatermark),
         (-2, Position::Earliest),
         (-3, Position::UncommittedMaxTimestamp),
-        (-4, Position::Earliest),
+        (-4, Position::EarliestLocal),
+        (-5, Position::LatestTiered),
+        (-6, Position::EarliestPendingUpload),
         (1234, Position::UncommittedTime(1234)),
     ] {
         let located = Located { offset: 9, timestamp_ms: 1500 };
@@ -424,12 +426,8 @@ fn list_offsets_after_the_last_record_returns_no_offset() {
 }
 
 #[test]
-fn list_offsets_returns_no_offset_for_tiered_storage() {
+fn list_offsets_rejects_an_unknown_special_timestamp() {
     let mut client = TestClient::new();
-    client.send(list(-5), 9).unwrap();
-    let AnyResponse::ListOffsets(response) = client.response() else { panic!() };
-    let partition = &response.topics[0].partitions[0];
-    assert_eq!((partition.error_code, partition.offset), (0, -1));
     client.send(list(-99), 9).unwrap();
     let AnyResponse::ListOffsets(response) = client.response() else { panic!() };
     let code = response.topics[0].partitions[0].error_code;

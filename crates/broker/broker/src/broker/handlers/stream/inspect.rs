@@ -47,6 +47,7 @@ impl PermissionHandler<'_> {
             }
             StreamDetail::Bounds
             | StreamDetail::Deleted(_)
+            | StreamDetail::LocalBytes
             | StreamDetail::Usage
             | StreamDetail::Contents { .. } => self
                 .check_stream(permissions, Action::Describe, stream)
@@ -86,7 +87,7 @@ fn access_of(selector: &RecordSelector) -> Access<'_> {
 }
 
 impl ReadHandler<'_> {
-    /// Describes one partition or a page of partitions. Contents and usage need a reader thread.
+    /// Describes one partition or a page of partitions. Contents and sizes need a reader thread.
     pub(crate) fn inspect_streams(
         &self,
         cx: &mut RequestContext<'_>,
@@ -141,7 +142,7 @@ impl ReadHandler<'_> {
                 let page = page_with_offsets(cx, selection, &detail, is_single_partition);
                 cx.reply(reply_to, Reply::StreamDetails(page));
             }
-            StreamDetail::Contents { .. } | StreamDetail::Usage => {
+            StreamDetail::Contents { .. } | StreamDetail::LocalBytes | StreamDetail::Usage => {
                 reply_with_contents(cx, reply_to, selection, detail, is_single_partition);
             }
         }
