@@ -2,7 +2,10 @@
 
 import contextlib
 import random
+import struct
 import time
+import zlib
+from concurrent.futures import ThreadPoolExecutor
 
 import confluent_kafka
 
@@ -73,6 +76,40 @@ class Topic:
             "requests": int(tier.requests(server, "get") - requests),
             "seconds": round(took, 1),
         }
+
+
+def fetch_all(server, topic, count, fetch_bytes):
+    """Fetches the first partition of a topic up to an offset, and returns a checksum of its batches."""
+    offset = checksum = 0
+    with kafka.RawClient(server.address("kafka")) as wire:
+        wire.socket.settimeout(120)
+        while offset < count:
+            fields = kafka.fetch_fields([kafka.fetch_topic(topic, [(0, offset)], fetch_bytes)], 60_000)
+            [partition] = wire.call("Fetch", 11, **fields | {"max_bytes": fetch_bytes}).responses[0].partitions
+            assert not partition.error_code, partition.error_code
+            records, position = partition.records or b"", 0
+            checksum = zlib.crc32(records, checksum)
+            while position < len(records):
+                base, length, last_delta = struct.unpack_from(">qi11xi", records, position)
+                offset, position = base + last_delta + 1, position + 12 + length
+    return checksum
+
+
+def read_twice(server, topic, count, readers=10):
+    """Reads `count` records of a `tier.Writer` with several readers at once, and then with one more.
+
+    The readers drift apart, because their fetches have 64 KiB to 4 MiB. Returns the downloaded share of the records
+    in each pass.
+    """
+    start = tier.metric(server, RECEIVED)
+    sizes = [round(65_536 * 64 ** (number / (readers - 1))) for number in range(readers)]
+    with ThreadPoolExecutor(readers) as pool:
+        checksums = set(pool.map(lambda size: fetch_all(server, topic, count, size), sizes))
+    assert len(checksums) == 1, "the readers have got different records"
+    middle = tier.metric(server, RECEIVED)
+    tier.check_kafka(server, topic, count)
+    size = count * tier.RECORD_BYTES
+    return (middle - start) / size, (tier.metric(server, RECEIVED) - middle) / size
 
 
 def await_upload(server):

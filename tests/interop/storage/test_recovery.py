@@ -178,6 +178,7 @@ def template(tmp_path_factory):
 @pytest.fixture
 def site(template):
     """Resets the files. The data directory itself stays, because a new one would count as a copy."""
+    shutil.rmtree(template.data / "object-cache", ignore_errors=True)
     for path in [*template.data.iterdir(), template.log_path]:
         path.unlink(missing_ok=True)
     for name in ("store", "safe"):

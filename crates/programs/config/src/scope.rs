@@ -42,6 +42,7 @@ const NODE_KEYS: &[&str] = &[
     "http.max_connections",
     "limits.max_connections",
     "tier.cache_bytes",
+    "tier.disk_cache_bytes",
     "tier.max_disk_percent",
     // Its paths and its credentials.
     "object_store.access_key_id",

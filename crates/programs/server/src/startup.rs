@@ -492,7 +492,7 @@ fn run_single_node(
 ) -> Result<(), StartError> {
     let config = &server.loaded.config;
     let validated = &server.validated;
-    let engine = engines::open(config, server.state.tier())?;
+    let engine = engines::open(config, Some(&server.state))?;
     let has_lost_power = engines::note_power_loss(&*engine);
     #[cfg(feature = "standard")]
     prepare_engine(&*engine, config)?;

@@ -12,7 +12,7 @@ use storage::state::Extent;
 
 use crate::files::data_file::WrittenFile;
 use crate::files::state_table::Table;
-use crate::fs::vfs::{DiskSpace, Vfs};
+use crate::fs::vfs::Vfs;
 use crate::patch::LOST_ROUNDS;
 use crate::tier::ObjectTier;
 
@@ -116,7 +116,6 @@ impl CatchUp {
 
 /// Returns the bytes that a new replica may still download for its local retention.
 pub(crate) fn refill_room(tier: &ObjectTier, vfs: &dyn Vfs) -> u64 {
-    let Some(DiskSpace { total, available, .. }) = vfs.space() else { return u64::MAX };
-    let used = total.saturating_sub(available);
-    (total / 100 * tier.max_refill_percent()).saturating_sub(used)
+    let Some(space) = vfs.space() else { return u64::MAX };
+    (space.total / 100 * tier.max_refill_percent()).saturating_sub(space.used())
 }

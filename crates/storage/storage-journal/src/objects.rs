@@ -100,13 +100,48 @@ pub fn block_bytes(name: &str) -> u64 {
     if name.ends_with(SMALL_BLOCKS_SUFFIX) { 4 << 10 } else { 64 << 10 }
 }
 
+/// The place from which [`ObjectStore::get_cached`] has got its result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ContentSource {
+    /// The cache had all of it, so the result says nothing about the store.
+    Cache,
+    /// At least a part was downloaded.
+    Store,
+}
+
+/// A range of an object that can come from a cache.
+#[derive(Debug)]
+pub struct CachedContent {
+    /// The verified bytes.
+    pub content: Bytes,
+    /// Their source.
+    pub source: ContentSource,
+}
+
+/// Converts the callback of [`ObjectStore::get_cached`] to one for [`ObjectStore::get`].
+pub fn uncached(done: ObjectCallback<CachedContent>) -> ObjectCallback<Bytes> {
+    let source = ContentSource::Store;
+    Box::new(move |result| done(result.map(|content| CachedContent { content, source })))
+}
+
 /// A store of immutable objects. It returns only content that it has verified.
 pub trait ObjectStore: Debug + Send + Sync {
     /// Stores an object atomically and durably.
     fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>);
 
-    /// Reads a range that lies within an object.
+    /// Reads a range that lies within an object. It always asks the store itself.
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>);
+
+    /// Like [`Self::get`], through the cache on the node's disk if the store has one. The name must
+    /// never have had another content. A success does not prove that the object still exists.
+    fn get_cached(
+        &self,
+        object: &ObjectInfo,
+        range: Range<u64>,
+        done: ObjectCallback<CachedContent>,
+    ) {
+        self.get(object, range, uncached(done));
+    }
 
     /// Deletes an object. It is no error if the object does not exist.
     fn delete(&self, name: &str, done: ObjectCallback<()>);

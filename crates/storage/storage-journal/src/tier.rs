@@ -21,12 +21,13 @@ use storage::{LogId, Metric, Offset, StoredBatch};
 
 use self::cache::ChunkCache;
 pub(crate) use self::cache::Prefetch;
+pub(crate) use self::download::{ObjectRead, Requester};
 use self::lost::LostObjects;
 pub(crate) use self::lost::ObjectTest;
 use self::origins::FallbackStore;
 pub(crate) use self::origins::Origin;
 use self::read_ahead::ReadAhead;
-use crate::objects::{ObjectError, ObjectInfo, ObjectStore};
+use crate::objects::{ObjectError, ObjectStore};
 
 /// The time for which a failed read counts as a fault, unless a later read succeeds.
 const READ_FAULT_DURATION: Duration = Duration::from_secs(300);
@@ -201,23 +202,21 @@ impl ObjectTier {
     /// the thread must not block, or collects [`storage::Downloads`].
     pub(crate) fn read(
         &self,
-        id: u64,
-        object: &ObjectInfo,
+        object: &ObjectRead,
         range: Range<u64>,
     ) -> Option<Result<Vec<u8>, ObjectError>> {
-        self.cache.read(id, object, range)
+        self.cache.read(object, range)
     }
 
     /// Starts to download a range of an object into the cache. Returns `false` if the cache has no
     /// room for this purpose. It does not block.
     pub(crate) fn prefetch(
         &self,
-        id: u64,
-        object: &ObjectInfo,
+        object: &ObjectRead,
         range: &Range<u64>,
         purpose: Prefetch,
     ) -> bool {
-        self.cache.prefetch(id, object, range, purpose)
+        self.cache.prefetch(object, range, purpose)
     }
 
     /// Records a read of a log, and returns the number of bytes after it that are read ahead now.

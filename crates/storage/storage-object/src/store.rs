@@ -4,10 +4,11 @@ use std::error::Error;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use client_tls::CaCertificates;
+use futures_util::future::try_join_all;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::client::{HttpClient, HttpConnector, HttpError, ReqwestConnector};
@@ -17,12 +18,14 @@ use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStoreExt, RetryConfig};
 use storage_journal::objects::{
-    ObjectCallback, ObjectError, ObjectInfo, ObjectStore, PendingRequest, block_bytes,
+    CachedContent, ContentSource, ObjectCallback, ObjectError, ObjectInfo, ObjectStore,
+    PendingRequest, block_bytes, uncached,
 };
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use crate::counters::{BucketCounters, RequestCounters, RequestKind, add};
+use crate::disk_cache::{CachedRange, DiskCache, relative};
 use crate::envelope::{self, Keys, corrupt};
 use crate::limits::{self, LimitedClient, METADATA_BYTES_MIN};
 
@@ -33,6 +36,11 @@ const MESSAGE_CHARS_MAX: usize = 600;
 /// The maximum size of one read. An object ends with the batch that fills `tier.object_bytes`, so
 /// only a damaged manifest can name a larger one.
 const READ_BYTES_MAX: u64 = 640 << 20;
+/// The maximum number of downloads that complete a partly cached range. With more gaps, one download
+/// also covers the cached bytes between them, which costs less than further requests.
+const GAPS_MAX: usize = 4;
+/// The maximum number of threads that read or write the disk cache at the same time.
+const CACHE_THREADS_MAX: usize = 4;
 
 type Client = Arc<dyn object_store::ObjectStore>;
 
@@ -57,6 +65,8 @@ pub struct StoreOptions {
     pub keys: Keys,
     /// The maximum size of one listing or manifest in bytes. At least 32 MiB are always allowed.
     pub metadata_bytes_max: usize,
+    /// The cache for [`ObjectStore::get_cached`]. Only one store may use it.
+    pub disk_cache: Option<Arc<DiskCache>>,
 }
 
 /// The client of a store, with its counters.
@@ -82,6 +92,28 @@ impl Backend {
     }
 }
 
+/// The disk cache of a store, whose blocking calls must not run on the store's only thread.
+struct CacheAccess {
+    cache: Arc<DiskCache>,
+    threads: Semaphore,
+}
+
+impl CacheAccess {
+    fn new(cache: Arc<DiskCache>) -> Arc<Self> {
+        Arc::new(Self { cache, threads: Semaphore::new(CACHE_THREADS_MAX) })
+    }
+
+    /// Runs `work` on another thread. Returns `None` if the store is being closed.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Arc<DiskCache>) -> T + Send + 'static,
+    ) -> Option<T> {
+        let _permit = self.threads.acquire().await.ok()?;
+        let cache = self.cache.clone();
+        tokio::task::spawn_blocking(move || work(&cache)).await.ok()
+    }
+}
+
 /// A prefix in a bucket, or a directory.
 #[derive(derive_more::Debug)]
 #[debug("RemoteStore({url:?})")]
@@ -90,6 +122,7 @@ pub struct RemoteStore {
     backend: Arc<Backend>,
     keys: Arc<Keys>,
     pub(crate) metadata_bytes_max: usize,
+    disk_cache: Option<Arc<CacheAccess>>,
     runtime: Handle,
     /// Dropping this ends the thread.
     _stop: oneshot::Sender<()>,
@@ -120,6 +153,7 @@ impl RemoteStore {
             backend,
             keys: Arc::new(options.keys.clone()),
             metadata_bytes_max: options.metadata_bytes_max.max(METADATA_BYTES_MIN),
+            disk_cache: options.disk_cache.clone().map(CacheAccess::new),
             runtime: handle,
             _stop: stop,
         })
@@ -133,6 +167,11 @@ impl RemoteStore {
     /// Returns the counters.
     pub fn counters(&self) -> &RequestCounters {
         &self.backend.counters
+    }
+
+    /// Returns the cache on the disk, if the store has one.
+    pub fn disk_cache(&self) -> Option<&Arc<DiskCache>> {
+        self.disk_cache.as_ref().map(|access| &access.cache)
     }
 
     /// Returns the encryption keys.
@@ -210,6 +249,20 @@ impl ObjectStore for RemoteStore {
         }
 
         self.spawn(self.range_read(object, range).read_from_store(), done);
+    }
+
+    fn get_cached(
+        &self,
+        object: &ObjectInfo,
+        range: Range<u64>,
+        done: ObjectCallback<CachedContent>,
+    ) {
+        match &self.disk_cache {
+            Some(access) if !range.is_empty() && range.end - range.start <= READ_BYTES_MAX => {
+                self.spawn(self.range_read(object, range).read_through(access.clone()), done);
+            }
+            Some(_) | None => self.get(object, range, uncached(done)),
+        }
     }
 
     fn delete(&self, name: &str, done: ObjectCallback<()>) {
@@ -404,10 +457,90 @@ struct RangeRead {
     range: Range<u64>,
 }
 
+/// The verified content of a range, and the downloaded parts of its stored form with their positions.
+struct Completed {
+    content: Bytes,
+    downloads: Vec<(u64, Bytes)>,
+}
+
 impl RangeRead {
     async fn read_from_store(self) -> Result<Bytes, ObjectError> {
         let stored = self.download(envelope::stored_range(&self.object, &self.range)).await?;
         self.verify(&stored).await
+    }
+
+    /// Downloads only what the cache lacks, and adds it to the cache after its verification.
+    ///
+    /// The read ends only after that. Until then, the cache in memory lets other readers wait for
+    /// this read, so all readers of a range share one download.
+    async fn read_through(self, access: Arc<CacheAccess>) -> Result<CachedContent, ObjectError> {
+        let read_at = Instant::now();
+        let whole = envelope::stored_range(&self.object, &self.range);
+        let name = self.object.name.clone();
+        let wanted = whole.clone();
+        let cached = access.run(move |cache| cache.read(&name, &wanted, read_at)).await.flatten();
+
+        let completed = match cached {
+            Some(cached) => self.complete(cached, &access).await?,
+            None => None,
+        };
+        let Completed { content, downloads } = match completed {
+            Some(completed) => completed,
+            None => {
+                let stored = self.download(whole.clone()).await?;
+                let content = self.verify(&stored).await?;
+                Completed { content, downloads: vec![(whole.start, stored)] }
+            }
+        };
+
+        let miss_bytes: usize = downloads.iter().map(|(_, stored)| stored.len()).sum();
+        add(&access.cache.miss_bytes, miss_bytes);
+        add(&access.cache.hit_bytes, (whole.end - whole.start) as usize - miss_bytes);
+        if downloads.is_empty() {
+            return Ok(CachedContent { content, source: ContentSource::Cache });
+        }
+
+        let insert = move |cache: &Arc<DiskCache>| {
+            for (position, stored) in downloads {
+                cache.insert(&self.object.name, position, &stored, read_at);
+            }
+        };
+        access.run(insert).await;
+        Ok(CachedContent { content, source: ContentSource::Store })
+    }
+
+    /// Downloads the gaps of a cached range. Returns `None` if the result fails its verification.
+    /// The object has then been removed from the cache.
+    async fn complete(
+        &self,
+        CachedRange { mut stored, mut gaps }: CachedRange,
+        access: &CacheAccess,
+    ) -> Result<Option<Completed>, ObjectError> {
+        let Self { keys, object, range, .. } = self;
+        if gaps.len() > GAPS_MAX {
+            gaps[0].end = gaps[gaps.len() - 1].end;
+            gaps.truncate(1);
+        }
+
+        let whole = envelope::stored_range(object, range);
+        let parts = try_join_all(gaps.iter().map(|gap| self.download(gap.clone()))).await?;
+        let mut downloads = Vec::new();
+        for (gap, part) in gaps.iter().zip(parts) {
+            let buffer = &mut stored[relative(gap, &whole)];
+            if part.len() != buffer.len() {
+                return Err(ObjectError::truncated(&object.name));
+            }
+            buffer.copy_from_slice(&part);
+            downloads.push((gap.start, part));
+        }
+
+        // A download of the whole range tells damage of the cache from that of the object.
+        let Ok(content) = keys.open(object, range, &stored) else {
+            let name = object.name.clone();
+            access.run(move |cache| cache.remove(&name)).await;
+            return Ok(None);
+        };
+        Ok(Some(Completed { content: content.into(), downloads }))
     }
 
     /// Reads a range of the stored form of the object.
@@ -489,10 +622,15 @@ pub fn describe(error: &(dyn Error + 'static)) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::Ordering;
+
     use object_store::memory::InMemory;
     use storage_journal::objects::UnknownKeys;
+    use storage_journal::sim::SimFs;
+    use storage_journal::vfs::Vfs as _;
 
     use super::*;
+    use crate::DiskCacheOptions;
 
     const NAME: &str = "a.4k.pack";
     const BLOCK: usize = 4 << 10;
@@ -574,6 +712,122 @@ mod tests {
             let found = read([None; 2], 3, |it| it.truncate(length), last);
             assert_eq!(found, Err(ObjectError::truncated(NAME)));
         }
+    }
+
+    /// A store with a disk cache and one object.
+    struct Cached {
+        store: RemoteStore,
+        disk: Arc<SimFs>,
+        object: ObjectInfo,
+        content: Vec<u8>,
+        stored: Vec<u8>,
+    }
+
+    impl Cached {
+        const BLOCKS: usize = 16;
+        const FILE: &str = "object-cache/0";
+
+        fn new(key: Option<u8>) -> Self {
+            let disk = Arc::new(SimFs::new(1));
+            let max_idle = Duration::from_secs(3_600);
+            let options = DiskCacheOptions { max_bytes: 1 << 20, min_free_bytes: 0, max_idle };
+            let disk_cache = Some(CacheAccess::new(DiskCache::new(disk.clone(), options)));
+            let store = RemoteStore { disk_cache, ..in_memory(key) };
+
+            let content: Vec<_> = (0..Self::BLOCKS * BLOCK).map(|at| (at % 251) as u8).collect();
+            let stored = keys(key).seal(NAME, &content).unwrap();
+            put_stored(&store, stored.clone());
+            let object = ObjectInfo { name: NAME.to_owned(), length: content.len() as u64 };
+            Self { store, disk, object, content, stored }
+        }
+
+        /// Reads and checks some blocks. Returns the number of requests and of downloaded blocks.
+        fn read(&self, blocks: Range<usize>) -> Result<[u64; 2], ObjectError> {
+            let counters = self.store.counters();
+            let range = blocks.start * BLOCK + 1..blocks.end * BLOCK - 1;
+            let wanted = range.start as u64..range.end as u64;
+            let read =
+                PendingRequest::start(|done| self.store.get_cached(&self.object, wanted, done));
+            let read = read.wait();
+            let requests = counters.requests(RequestKind::Get).swap(0, Ordering::Relaxed);
+            let bytes = counters.received_bytes.swap(0, Ordering::Relaxed);
+
+            let CachedContent { content, source } = read?;
+            assert!(content == self.content[range]);
+            assert_eq!(source == ContentSource::Cache, requests == 0);
+            Ok([requests, bytes / STORED_BLOCK as u64])
+        }
+    }
+
+    #[test]
+    fn cached_read_downloads_only_the_missing_blocks() {
+        let cached = Cached::new(None);
+        assert_eq!(cached.read(2..5), Ok([1, 3]));
+        assert_eq!(cached.read(3..4), Ok([0, 0]));
+        assert_eq!(cached.read(0..8), Ok([2, 5]));
+        assert_eq!(cached.read(0..8), Ok([0, 0]));
+    }
+
+    #[test]
+    fn many_gaps_share_one_download() {
+        let cached = Cached::new(None);
+        for block in (0..12).step_by(2) {
+            cached.read(block..block + 1).unwrap();
+        }
+        assert_eq!(cached.read(0..11), Ok([1, 9]));
+        assert_eq!(cached.read(0..11), Ok([0, 0]));
+    }
+
+    #[test]
+    fn cache_has_an_encrypted_object_only_as_it_is_stored() {
+        let cached = Cached::new(Some(1));
+        cached.read(0..Cached::BLOCKS).unwrap();
+        assert!(cached.disk.contents(Cached::FILE).unwrap() == cached.stored);
+        assert_eq!(cached.read(0..Cached::BLOCKS), Ok([0, 0]));
+    }
+
+    #[test]
+    fn damaged_or_missing_cache_file_is_a_miss() {
+        let damages: [fn(&SimFs); 3] = [
+            |disk| assert!(disk.flip_bit(Cached::FILE, STORED_BLOCK + 100, 0)),
+            |disk| disk.open(Cached::FILE).unwrap().truncate(100).unwrap(),
+            |disk| disk.remove(Cached::FILE).unwrap(),
+        ];
+        for key in [None, Some(1)] {
+            for damage in damages {
+                let cached = Cached::new(key);
+                cached.read(0..3).unwrap();
+                damage(&cached.disk);
+                assert_eq!(cached.read(0..3), Ok([1, 3]));
+                assert_eq!(cached.read(0..3), Ok([0, 0]));
+            }
+        }
+    }
+
+    #[test]
+    fn corrupt_download_is_not_cached() {
+        let cached = Cached::new(None);
+        let mut corrupt = cached.stored.clone();
+        corrupt[STORED_BLOCK + 100] ^= 1;
+        put_stored(&cached.store, corrupt);
+        cached.read(0..1).unwrap();
+        for blocks in [1..2, 0..2] {
+            assert!(matches!(cached.read(blocks), Err(ObjectError::Corrupt { .. })));
+        }
+        assert_eq!(cached.store.disk_cache().unwrap().bytes(), 0);
+    }
+
+    #[test]
+    fn ordinary_read_neither_fills_nor_uses_the_cache() {
+        let cached = Cached::new(None);
+        let Cached { store, object, .. } = &cached;
+        let get = || PendingRequest::start(|done| store.get(object, 0..1, done)).wait();
+        get().unwrap();
+        assert_eq!(store.disk_cache().unwrap().bytes(), 0);
+
+        cached.read(0..1).unwrap();
+        PendingRequest::start(|done| store.delete(NAME, done)).wait().unwrap();
+        assert_eq!(get(), Err(ObjectError::NotFound(NAME.to_owned())));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! The metrics of the object stores and of backups.
 
 use std::fmt;
+use std::sync::atomic::Ordering;
 
 use super::encoder::MetricsEncoder;
 use node::registry::object_storage::ObjectStorage;
@@ -39,10 +40,26 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
         }
     }
 
+    encode_disk_cache(out, storage)?;
+
     let last_ms = backups.map_or(0, |backups| backups.last_success_ms());
     let failures = backups.map_or(0, |backups| backups.failures());
     let help = "Start of the last backup that this process has completed, in seconds since the \
                 Unix epoch, or 0.";
     out.gauge("backup_last_success_seconds", help, last_ms / 1_000)?;
     out.counter("backup_failures_total", "Operations on backups that have failed.", failures)
+}
+
+fn encode_disk_cache(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> fmt::Result {
+    let cache = storage.disk_cache();
+    let bytes = cache.map_or(0, |cache| cache.bytes());
+    out.gauge("tier_disk_cache_bytes", "Disk space of the cache for objects.", bytes)?;
+
+    let hit_bytes = cache.map_or(0, |cache| cache.hit_bytes.load(Ordering::Relaxed));
+    let help = "Bytes of objects that readers have found in the disk cache.";
+    out.counter("tier_disk_cache_hit_bytes_total", help, hit_bytes)?;
+
+    let miss_bytes = cache.map_or(0, |cache| cache.miss_bytes.load(Ordering::Relaxed));
+    let help = "Bytes of objects that readers have downloaded because the disk cache lacked them.";
+    out.counter("tier_disk_cache_miss_bytes_total", help, miss_bytes)
 }

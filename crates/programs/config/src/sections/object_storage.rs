@@ -33,6 +33,10 @@ section! {
         /// Size of the memory cache for objects. A quarter of it is used for reading ahead, with up
         /// to 8MiB for each sequential reader. The default is at most a quarter of `memory.budget`.
         pub cache_bytes: ByteSize = ByteSize(64 << 20),
+        /// Size of the disk cache for objects, which all shards of a node share. An object leaves it
+        /// when it has not been read for `delete_delay`. The default is at most a tenth of the disk,
+        /// and 0 disables the cache.
+        pub disk_cache_bytes: ByteSize = ByteSize(10 << 30),
         /// Time between the expiry of an object's last record and the deletion of the object. An
         /// object in which most records have expired is rewritten after the same time.
         pub delete_delay: ConfigDuration = ConfigDuration(3_600_000),

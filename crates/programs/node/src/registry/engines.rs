@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use storage::memory::MemoryEngine;
 use storage::{Op, WriteBatch, WriteMode};
-use storage_journal::tier::ObjectTier;
 use storage_journal::vfs::RealFs;
 use storage_journal::{JournalEngine, OnDamage, Options};
 
+use super::ServerState;
 use crate::os::process::{steady_ms, wall_ms};
 use config::{Config, ConfigDuration, EngineKind, StorageConfig};
 
@@ -26,14 +26,14 @@ pub struct EngineOpenError {
 /// The subdirectory of the data directory that RocksDB uses.
 const ROCKSDB_DIR: &str = "rocksdb";
 
-/// Opens the configured storage engine. Only the journal uses `tier`.
+/// Opens the configured storage engine. Only the journal uses the object tier of `state`.
 ///
 /// # Errors
 ///
 /// Returns [`EngineOpenError`] if the data directory cannot be created, locked or recovered.
 pub fn open(
     config: &Config,
-    tier: Option<&'static ObjectTier>,
+    state: Option<&ServerState>,
 ) -> Result<Arc<dyn storage::Engine>, EngineOpenError> {
     let open_error = |reason| open_error(&config.data_dir, reason);
     #[cfg(feature = "standard")]
@@ -42,7 +42,7 @@ pub fn open(
 
     match config.storage.engine {
         EngineKind::RocksDb => rocksdb(&config.data_dir, &config.storage).map_err(open_error),
-        EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage, tier)?)),
+        EngineKind::Journal => Ok(Arc::new(journal(&config.data_dir, &config.storage, state)?)),
         EngineKind::Memory => {
             let configured = config.memory.budget.0.map(|size| size.0);
             let budget = configured.or_else(|| Some(crate::os::process::memory_bytes()? / 2));
@@ -146,9 +146,10 @@ fn rocksdb(_: &Path, _: &StorageConfig) -> Result<Arc<dyn storage::Engine>, Stri
 fn journal(
     data_dir: &Path,
     config: &StorageConfig,
-    tier: Option<&'static ObjectTier>,
+    state: Option<&ServerState>,
 ) -> Result<JournalEngine, EngineOpenError> {
-    let (files, options) = journal_parts(data_dir, config)?;
+    let (files, options) = journal_parts(data_dir, config, state)?;
+    let tier = state.and_then(ServerState::tier);
     JournalEngine::open(files, Options { tier, ..options }).map_err(|error| {
         let remedy = "restore a backup, or run `robust-server storage repair` to continue without \
                       the damaged data";
@@ -167,11 +168,11 @@ fn journal(
 #[cfg(feature = "standard")]
 pub fn open_replica(
     config: &Config,
-    state: &super::ServerState,
+    state: &ServerState,
     shard: u16,
     directory: &Path,
 ) -> Result<Arc<storage_journal::JournalReplica>, EngineOpenError> {
-    let (files, mut options) = journal_parts(directory, &config.storage)?;
+    let (files, mut options) = journal_parts(directory, &config.storage, Some(state))?;
     let tier = state.object_storage.open_shard_tier(shard, config);
     options.tier = tier.map_err(|error| open_error(directory, error.to_string()))?;
 
@@ -214,7 +215,7 @@ pub fn open_replica(
 /// Returns [`EngineOpenError`] if the directory is in use or cannot be written.
 #[cfg(feature = "standard")]
 pub fn set_replica_aside(config: &Config, directory: &Path) -> Result<(), EngineOpenError> {
-    let (files, _) = journal_parts(directory, &config.storage)?;
+    let (files, _) = journal_parts(directory, &config.storage, None)?;
     storage_journal::set_aside(files.as_ref())
         .map_err(|error| open_error(directory, error.to_string()))
 }
@@ -226,6 +227,7 @@ fn open_error(data_dir: &Path, reason: String) -> EngineOpenError {
 fn journal_parts(
     data_dir: &Path,
     config: &StorageConfig,
+    state: Option<&ServerState>,
 ) -> Result<(Arc<RealFs>, Options), EngineOpenError> {
     let files = RealFs::open(data_dir).map_err(|error| {
         let reason =
@@ -233,7 +235,7 @@ fn journal_parts(
         open_error(data_dir, reason)
     })?;
     let options = journal_options(config).map_err(|reason| open_error(data_dir, reason))?;
-    Ok((Arc::new(files), options))
+    Ok((Arc::new(files.reclaiming_from(state.and_then(ServerState::disk_cache))), options))
 }
 
 /// Returns the options of the journal engine, with a new seed, the system clock and no object tier.

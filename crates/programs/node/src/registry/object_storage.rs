@@ -15,8 +15,11 @@ use storage_journal::JournalEngine;
 use storage_journal::format::tier_rows::ObjectRow;
 use storage_journal::objects::ObjectError;
 use storage_journal::tier::{ObjectTier, TierOptions};
+use storage_journal::vfs::{RealFs, Vfs as _};
 use storage_object::backup::{Backups, ImageWriter, RESTORE_MARKER, Repository};
-use storage_object::{Keys, RemoteStore, StoreOptions};
+use storage_object::{
+    DISK_CACHE_DIRECTORY, DiskCache, DiskCacheOptions, Keys, RemoteStore, StoreOptions,
+};
 
 use config::{Config, ObjectStoreConfig, Secret, TierConfig};
 
@@ -25,6 +28,12 @@ use crate::os::process::budget_bytes;
 
 /// The memory budget is at least this many times the default cache, a listing or a manifest.
 const BUDGET_PER_BUFFER: u64 = 4;
+/// The disk is at least this many times the default disk cache.
+const DISK_PER_CACHE: u64 = 10;
+/// The least percentage of the disk that the disk cache leaves free.
+const CACHE_FREE_PERCENT_MIN: u64 = 2;
+/// The free space that is enough for the disk cache, however large the disk is.
+const CACHE_FREE_BYTES_MAX: u64 = 8 << 30;
 
 /// An object store cannot be used. Contains a message for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -60,7 +69,8 @@ impl ObjectStorage {
             )));
         }
 
-        let tier_store = open_store("tier.url", &config.tier.url, config)?;
+        let disk_cache = open_disk_cache(config);
+        let tier_store = open_store_with_cache("tier.url", &config.tier.url, config, disk_cache)?;
         let backup_store = open_store("backup.url", &config.backup.url, config)?;
         let mut is_available = true;
         for store in tier_store.iter().chain(&backup_store) {
@@ -104,8 +114,13 @@ impl ObjectStorage {
         self.tier.as_ref().map(|(tier, _)| *tier)
     }
 
-    /// Returns the object tier of a shard, if a store is configured. Each shard has its own cache, and its
-    /// own random directory in that store.
+    /// Returns the cache of the tier on the disk, if there is one.
+    pub fn disk_cache(&self) -> Option<&Arc<DiskCache>> {
+        self.tier.as_ref().and_then(|(_, store)| store.disk_cache())
+    }
+
+    /// Returns the object tier of a shard, if a store is configured. Each shard has its own cache in
+    /// memory, and its own random directory in that store.
     pub(super) fn open_shard_tier(
         &self,
         shard: u16,
@@ -163,14 +178,68 @@ pub fn open_store(
     url: &str,
     config: &Config,
 ) -> Result<Option<Arc<RemoteStore>>, ObjectStorageError> {
+    open_store_with_cache(key, url, config, None)
+}
+
+fn open_store_with_cache(
+    key: &str,
+    url: &str,
+    config: &Config,
+    disk_cache: Option<Arc<DiskCache>>,
+) -> Result<Option<Arc<RemoteStore>>, ObjectStorageError> {
     if url.is_empty() {
         return Ok(None);
     }
     let options = store_options(&config.object_store).map_err(ObjectStorageError)?;
     let metadata_bytes_max =
         usize::try_from(budget_bytes(config) / BUDGET_PER_BUFFER).unwrap_or(usize::MAX);
-    let store = RemoteStore::open(url, &StoreOptions { metadata_bytes_max, ..options });
+    let store = RemoteStore::open(url, &StoreOptions { metadata_bytes_max, disk_cache, ..options });
     Ok(Some(Arc::new(store.map_err(|reason| ObjectStorageError(format!("{key}: {reason}")))?)))
+}
+
+/// Deletes the disk cache of the last run, and returns a new one if this node needs one.
+fn open_disk_cache(config: &Config) -> Option<Arc<DiskCache>> {
+    // The files must also go if the cache has been disabled since, because nothing else erases them.
+    let directory = config.data_dir.join(DISK_CACHE_DIRECTORY);
+    if directory.exists()
+        && let Err(error) = std::fs::remove_dir_all(&directory)
+    {
+        tracing::warn!(
+            "failed to delete {}: {error}; delete it yourself, because it can keep deleted records, \
+             and restart the server to cache objects on the disk again",
+            directory.display()
+        );
+        return None;
+    }
+
+    let tier = &config.tier;
+    if tier.url.is_empty() || tier.disk_cache_bytes.0 == 0 || !config.cluster.has_storage() {
+        return None;
+    }
+    // The storage engine reports a data directory that cannot be opened.
+    let files = RealFs::open(&config.data_dir).ok()?;
+    let disk_bytes = files.space().map_or(u64::MAX, |space| space.total);
+    Some(DiskCache::new(Arc::new(files), disk_cache_options(tier, disk_bytes)))
+}
+
+fn disk_cache_options(config: &TierConfig, disk_bytes: u64) -> DiskCacheOptions {
+    let mut max_bytes = config.disk_cache_bytes.0;
+    if max_bytes == TierConfig::default().disk_cache_bytes.0 {
+        max_bytes = max_bytes.min(disk_bytes / DISK_PER_CACHE);
+    }
+
+    // Uploaded records are evicted above `max_disk_percent`. The cache shrinks only halfway between
+    // that and a full disk, which shows that there are none left.
+    let free_percent = 100_u64.saturating_sub(config.max_disk_percent.into()) / 2;
+    let min_free_bytes = disk_bytes / 100 * free_percent.max(CACHE_FREE_PERCENT_MIN);
+
+    DiskCacheOptions {
+        max_bytes,
+        min_free_bytes: min_free_bytes.min(CACHE_FREE_BYTES_MAX),
+        // No read of an object starts after its release, and the store keeps it for this long after
+        // that. The cache thus meets the limit for erasure without learning of any deletion.
+        max_idle: Duration::from_millis(config.delete_delay.0),
+    }
 }
 
 /// Returns a random identifier.
@@ -336,6 +405,16 @@ mod tests {
     #[test]
     fn default_cache_shrinks_with_a_small_budget() {
         assert_eq!(tier_options(&with_budget(64 << 20), 0).cache_bytes, 16 << 20);
+    }
+
+    #[test]
+    fn default_disk_cache_follows_the_size_of_the_disk() {
+        let limits = |disk_bytes| {
+            let options = disk_cache_options(&TierConfig::default(), disk_bytes);
+            [options.max_bytes, options.min_free_bytes]
+        };
+        assert_eq!(limits(100 << 20), [10 << 20, 15 << 20]);
+        assert_eq!(limits(1 << 40), [10 << 30, 8 << 30]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use config::Config;
 use leafnode::LeafLinks;
 use model::counter::Counter;
 use storage_journal::tier::ObjectTier;
+use storage_journal::vfs::Reclaimable;
 
 #[cfg(feature = "standard")]
 use super::allow_list::AllowList;
@@ -79,6 +80,14 @@ impl ServerState {
     pub fn tier(&self) -> Option<&'static ObjectTier> {
         #[cfg(feature = "standard")]
         return self.object_storage.tier();
+        #[cfg(not(feature = "standard"))]
+        None
+    }
+
+    /// Returns the tier's cache on the disk, whose space the storage engines can take, if there is one.
+    pub fn disk_cache(&self) -> Option<Arc<dyn Reclaimable>> {
+        #[cfg(feature = "standard")]
+        return self.object_storage.disk_cache().map(|cache| cache.clone() as _);
         #[cfg(not(feature = "standard"))]
         None
     }

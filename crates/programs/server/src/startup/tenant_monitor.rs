@@ -46,6 +46,8 @@ pub(super) async fn share_node(node: Arc<NodeServices>, tenants: Arc<Tenants>) {
 fn share_disk(node: &NodeServices, tenants: &Tenants) -> Duration {
     let disk = process::disk(&node.config.current().config.data_dir);
     let Some((free, _)) = disk.filter(|(_, size)| *size > 0) else { return INTERVAL };
+    // The cache of objects gives up its space, so it must not reduce the share of a tenant.
+    let free = free + node.state.disk_cache().map_or(0, |cache| cache.reclaimable_bytes());
     let used = node.storage.stats().disk_bytes;
     let began = Instant::now();
     // Counting visits every extent, and no tenant can have reached its share before this.

@@ -22,11 +22,48 @@ pub struct DiskSpace {
     /// The used and the available bytes. As in the percentage that `df` shows, blocks that the file
     /// system reserves for other users do not count.
     pub total: u64,
-    /// The bytes available to this process.
+    /// The bytes available to this process, including `reclaimable`.
     pub available: u64,
+    /// The bytes that a [`Reclaimable`] holds.
+    pub reclaimable: u64,
     /// `true` if blocks are overwritten in place. `false` for copy-on-write file systems, where
     /// recycling files has no benefit.
     pub rewrites: bool,
+}
+
+impl DiskSpace {
+    /// Returns the bytes that `df` shows as used, which include the reclaimable ones.
+    pub(crate) fn used(self) -> u64 {
+        self.total.saturating_sub(self.available) + self.reclaimable
+    }
+}
+
+/// Files on the disk of a data directory that give up their space when a write needs it.
+pub trait Reclaimable: Debug + Send + Sync {
+    /// Returns their disk space in bytes.
+    fn reclaimable_bytes(&self) -> u64;
+
+    /// Frees a part of that space, and leaves it free for some time. Returns `false` if there was
+    /// none. Blocks.
+    fn reclaim(&self) -> bool;
+}
+
+/// Runs an operation that needs space, and repeats it while space can be reclaimed for it.
+fn with_space<T>(
+    reclaimable: Option<&dyn Reclaimable>,
+    mut operation: impl FnMut() -> io::Result<T>,
+) -> io::Result<T> {
+    let Some(reclaimable) = reclaimable else { return operation() };
+    loop {
+        let result = operation();
+        if !result.as_ref().is_err_and(is_full) {
+            return result;
+        }
+        if !reclaimable.reclaim() {
+            // Another shard can have reclaimed the rest since the failure.
+            return operation();
+        }
+    }
 }
 
 /// The name of the data directory itself, for [`Vfs::list`] and [`Vfs::fsync_dir`].
@@ -365,6 +402,7 @@ pub struct RealFs {
     /// Kept open, so that the directory can be synced even at the file descriptor limit.
     dir: fs::File,
     writable: bool,
+    reclaimable: Option<Arc<dyn Reclaimable>>,
 }
 
 impl RealFs {
@@ -377,7 +415,7 @@ impl RealFs {
         let root = root.into();
         create_private_dir(&root)?;
         let dir = fs::File::open(&root)?;
-        Ok(Self { root, dir, writable: true })
+        Ok(Self { root, dir, writable: true, reclaimable: None })
     }
 
     /// Opens the existing directory at `root` without permitting any change.
@@ -391,7 +429,24 @@ impl RealFs {
         if !dir.metadata()?.is_dir() {
             return Err(io::ErrorKind::NotADirectory.into());
         }
-        Ok(Self { root, dir, writable: false })
+        Ok(Self { root, dir, writable: false, reclaimable: None })
+    }
+
+    /// Makes the space of other files count as available. No operation fails for lack of space
+    /// before they have given it up.
+    #[must_use]
+    pub fn reclaiming_from(self, reclaimable: Option<Arc<dyn Reclaimable>>) -> Self {
+        Self { reclaimable, ..self }
+    }
+
+    fn with_space<T>(&self, operation: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        with_space(self.reclaimable.as_deref(), operation)
+    }
+
+    fn share(&self, file: fs::File) -> io::Result<Arc<dyn VfsFile>> {
+        deletion::protect(&file)?;
+        let reclaimable = self.reclaimable.clone();
+        Ok(Arc::new(RealFile { file, writable: self.writable, reclaimable }))
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -402,19 +457,15 @@ impl RealFs {
 impl Vfs for RealFs {
     fn create(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
         self.check_writable()?;
-        let file = fs::OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create_new(true)
-            .mode(FILE_MODE)
-            .open(self.root.join(name))?;
-        RealFile::share(file, self.writable)
+        let mut options = fs::OpenOptions::new();
+        options.read(true).write(true).create_new(true).mode(FILE_MODE);
+        self.share(self.with_space(|| options.open(self.root.join(name)))?)
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
         let mut options = fs::OpenOptions::new();
         let file = options.read(true).write(self.writable).open(self.root.join(name))?;
-        RealFile::share(file, self.writable)
+        self.share(file)
     }
 
     fn exists(&self, name: &str) -> io::Result<bool> {
@@ -423,7 +474,7 @@ impl Vfs for RealFs {
 
     fn create_dir(&self, name: &str) -> io::Result<()> {
         self.check_writable()?;
-        create_private_dir(&self.root.join(name))
+        self.with_space(|| create_private_dir(&self.root.join(name)))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -431,12 +482,12 @@ impl Vfs for RealFs {
         if Path::new(from).parent() != Path::new(to).parent() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        fs::rename(self.root.join(from), self.root.join(to))
+        self.with_space(|| fs::rename(self.root.join(from), self.root.join(to)))
     }
 
     fn link(&self, existing: &str, new: &str) -> io::Result<()> {
         self.check_writable()?;
-        fs::hard_link(self.root.join(existing), self.root.join(new))
+        self.with_space(|| fs::hard_link(self.root.join(existing), self.root.join(new)))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
@@ -487,9 +538,11 @@ impl Vfs for RealFs {
         let stats = rustix::fs::statfs(&self.root).ok()?;
         let block = u64::try_from(stats.f_bsize).ok()?;
         let reserved = stats.f_bfree.saturating_sub(stats.f_bavail);
+        let reclaimable = self.reclaimable.as_ref().map_or(0, |files| files.reclaimable_bytes());
         Some(DiskSpace {
             total: stats.f_blocks.saturating_sub(reserved).saturating_mul(block),
-            available: stats.f_bavail.saturating_mul(block),
+            available: stats.f_bavail.saturating_mul(block).saturating_add(reclaimable),
+            reclaimable,
             rewrites: platform::overwrites_in_place(&stats),
         })
     }
@@ -499,13 +552,7 @@ impl Vfs for RealFs {
 struct RealFile {
     file: fs::File,
     writable: bool,
-}
-
-impl RealFile {
-    fn share(file: fs::File, writable: bool) -> io::Result<Arc<dyn VfsFile>> {
-        deletion::protect(&file)?;
-        Ok(Arc::new(Self { file, writable }))
-    }
+    reclaimable: Option<Arc<dyn Reclaimable>>,
 }
 
 impl Drop for RealFile {
@@ -527,7 +574,7 @@ impl VfsFile for RealFile {
     }
 
     fn pwrite(&self, bytes: &[u8], position: u64) -> io::Result<usize> {
-        self.file.write_at(bytes, position)
+        with_space(self.reclaimable.as_deref(), || self.file.write_at(bytes, position))
     }
 
     fn fdatasync(&self) -> io::Result<()> {
@@ -539,7 +586,7 @@ impl VfsFile for RealFile {
     }
 
     fn allocate(&self, length: u64) -> io::Result<()> {
-        platform::allocate(&self.file, length)
+        with_space(self.reclaimable.as_deref(), || platform::allocate(&self.file, length))
     }
 
     fn length(&self) -> io::Result<u64> {
@@ -570,3 +617,38 @@ struct RealLock {
 }
 
 impl Lock for RealLock {}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use super::*;
+
+    /// Gives up one byte at a time.
+    #[derive(Debug)]
+    struct Cache(AtomicU64);
+
+    impl Reclaimable for Cache {
+        fn reclaimable_bytes(&self) -> u64 {
+            self.0.load(Ordering::Relaxed)
+        }
+
+        fn reclaim(&self) -> bool {
+            let less = |bytes: u64| bytes.checked_sub(1);
+            self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
+        }
+    }
+
+    #[test]
+    fn write_takes_only_the_space_that_it_needs_and_fails_only_without_any() {
+        let cache = Cache(AtomicU64::new(5));
+        let write = |needed: u64| {
+            with_space(Some(&cache), || match 5 - cache.reclaimable_bytes() >= needed {
+                true => Ok(()),
+                false => Err(io::ErrorKind::StorageFull.into()),
+            })
+        };
+        assert_eq!((write(3).is_ok(), cache.reclaimable_bytes()), (true, 2));
+        assert_eq!((write(6).is_ok(), cache.reclaimable_bytes()), (false, 0));
+    }
+}

@@ -39,10 +39,11 @@ enum ObjectCheck {
     NotLost,
 }
 
-/// Returns the number of bytes by which the usage of a disk exceeds the limit of the tier.
+/// Returns the number of bytes by which the usage of a disk exceeds the limit of the tier. The
+/// cache of objects counts as used, so that uploaded records make room for it.
 pub(super) fn excess(tier: &ObjectTier, space: Option<DiskSpace>) -> u64 {
-    let Some(DiskSpace { total, available, .. }) = space else { return 0 };
-    total.saturating_sub(available).saturating_sub(total / 100 * tier.options.max_disk_percent)
+    let Some(space) = space else { return 0 };
+    space.used().saturating_sub(space.total / 100 * tier.options.max_disk_percent)
 }
 
 /// The limits beyond which the uploaded records of a log leave the disk.

@@ -22,8 +22,7 @@ use crate::files::cache::{ExtentQueries, read_failure};
 use crate::files::data_file::{FlushedBatch, ReadRanges};
 use crate::format::tier_rows::{self, ObjectExtent, TierEpoch, TierRowError, extent_key};
 use crate::fs::vfs::VfsFile;
-use crate::objects::ObjectInfo;
-use crate::tier::{ObjectTier, Prefetch};
+use crate::tier::{ObjectRead, ObjectTier, Prefetch, Requester};
 use crate::wal::BatchLocation;
 
 /// The maximum number of extents of one log that are downloaded at the same time.
@@ -104,13 +103,12 @@ pub(crate) fn stored_bytes(read_state: &ReadState) -> BTreeMap<u32, StoredBytes>
 #[derive(Debug)]
 struct ObjectFile {
     tier: &'static ObjectTier,
-    id: u64,
-    object: ObjectInfo,
+    object: ObjectRead,
 }
 
 impl ObjectFile {
     fn prefetch(&self, range: &Range<u64>, purpose: Prefetch) -> bool {
-        self.tier.prefetch(self.id, &self.object, range, purpose)
+        self.tier.prefetch(&self.object, range, purpose)
     }
 
     fn prefetch_index(&self, extent: &Extent, purpose: Prefetch) -> bool {
@@ -138,7 +136,7 @@ impl VfsFile for ObjectFile {
 
     fn read_cached(&self, position: u64, length: usize) -> io::Result<Vec<u8>> {
         let range = position..position.saturating_add(length as u64);
-        let read = self.tier.read(self.id, &self.object, range);
+        let read = self.tier.read(&self.object, range);
         read.ok_or(io::ErrorKind::WouldBlock)?.map_err(io::Error::other)
     }
 
@@ -155,15 +153,16 @@ impl VfsFile for ObjectFile {
     }
 
     fn length(&self) -> io::Result<u64> {
-        Ok(self.object.length)
+        Ok(self.object.info.length)
     }
 }
 
 /// Runs the queries of [`ExtentQueries`] on the evicted extents of one log.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct EvictedQueries<'a> {
     pub(super) read_state: &'a ReadState,
     pub(super) log: LogId,
+    pub(super) requester: Requester,
 }
 
 fn invalid_row(error: TierRowError) -> FetchError {
@@ -171,10 +170,20 @@ fn invalid_row(error: TierRowError) -> FetchError {
 }
 
 impl<'a> EvictedQueries<'a> {
+    /// Returns the same queries for a rewrite or a transfer, which bypass the cache on the disk.
+    pub(crate) fn for_copy(self) -> Self {
+        Self { requester: Requester::Copy, ..self }
+    }
+
     /// Returns the queries on the object of an extent. This sends no request.
     pub(crate) fn open(&self, found: &ObjectExtent) -> Result<ExtentQueries<'a>, FetchError> {
         let file = Arc::new(self.file(found)?);
-        Ok(self.read_state.data_files.object_queries(found, file.object.name.clone(), file, None))
+        Ok(self.read_state.data_files.object_queries(
+            found,
+            file.object.info.name.clone(),
+            file,
+            None,
+        ))
     }
 
     fn file(&self, found: &ObjectExtent) -> Result<ObjectFile, FetchError> {
@@ -183,7 +192,9 @@ impl<'a> EvictedQueries<'a> {
         })?;
         let row = self.read_state.state().get(tier_rows::EPOCH, tier_rows::EPOCH_KEY);
         let epoch = row.ok_or(TierRowError).and_then(TierEpoch::decode).map_err(invalid_row)?;
-        Ok(ObjectFile { tier, id: found.extent.file, object: found.object(epoch) })
+        let info = found.object(epoch);
+        let object = ObjectRead { id: found.extent.file, info, requester: self.requester };
+        Ok(ObjectFile { tier, object })
     }
 
     /// Starts the download of the index of an extent.
@@ -389,11 +400,12 @@ impl<'a> EvictedQueries<'a> {
         from: Offset,
         max_bytes: usize,
     ) -> Result<Vec<FlushedBatch>, FetchError> {
+        let copy = self.for_copy();
         let batches = self.find_map(extent, from, |found, part| {
-            let queries = self.open(found)?;
+            let queries = copy.open(found)?;
             // Wait for the index, so that the batches can be downloaded in parallel.
             queries.ranges(&found.extent, part.start, max_bytes)?;
-            self.prefetch_extent(found, part.start, max_bytes, Prefetch::Rewrite);
+            copy.prefetch_extent(found, part.start, max_bytes, Prefetch::Rewrite);
 
             let mut batches = queries.read_batches(&found.extent, part.start, max_bytes)?;
             batches.retain(|batch| batch.base < part.end);

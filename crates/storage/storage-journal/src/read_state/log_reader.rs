@@ -25,6 +25,7 @@ use crate::files::data_file::{DamageSink, DataFileError};
 use crate::format::{entry, frame};
 use crate::fs::vfs;
 use crate::patch::{BatchSink, Patch};
+use crate::tier::Requester;
 use crate::wal::{BatchLocation, segment};
 
 /// The maximum size of one read of several WAL frames.
@@ -91,7 +92,7 @@ impl<'a> LogReader<'a> {
     ) -> Self {
         Self {
             read_state,
-            evicted: EvictedQueries { read_state, log },
+            evicted: EvictedQueries { read_state, log, requester: Requester::Query },
             skips_damage_in,
             skipped: RefCell::default(),
             uploaded: RefCell::default(),

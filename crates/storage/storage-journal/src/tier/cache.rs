@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use storage::Downloads;
 
-use super::download::{Chunk, ChunkKey, Downloader};
+use super::download::{Chunk, ChunkKey, Downloader, ObjectRead};
 use super::lock;
 use super::lost::LostObjects;
-use crate::objects::{self, ObjectError, ObjectInfo, ObjectStore};
+use crate::objects::{self, ObjectError, ObjectStore};
 
 /// The maximum size of the unit of eviction. It is a multiple of every block size.
 const CHUNK_BYTES_MAX: u64 = 64 << 10;
@@ -188,17 +188,16 @@ impl ChunkCache {
     /// reads again when they are complete. Any other waits for the download.
     pub(super) fn read(
         &self,
-        id: u64,
-        object: &ObjectInfo,
+        object: &ObjectRead,
         range: Range<u64>,
     ) -> Option<Result<Vec<u8>, ObjectError>> {
-        let range = range.start..range.end.min(object.length);
+        let range = range.start..range.end.min(object.info.length);
         if range.is_empty() {
             return Some(Ok(Vec::new()));
         }
 
         let is_complete = |chunks: &[Arc<Chunk>]| chunks.iter().all(|chunk| chunk.is_complete());
-        let chunks = if let Some(chunks) = self.find_cached(id, object, &range)
+        let chunks = if let Some(chunks) = self.find_cached(object, &range)
             && is_complete(&chunks)
         {
             chunks
@@ -207,7 +206,7 @@ impl ChunkCache {
         } else if let Some(downloads) = Downloads::current() {
             // Add the chunks to `downloads`, which the caller awaits without a thread.
             let may_request = self.admit(&downloads);
-            let chunks = self.find_or_request(id, object, &range, may_request)?;
+            let chunks = self.find_or_request(object, &range, may_request)?;
             for chunk in &chunks {
                 chunk.add_to(&downloads);
             }
@@ -216,7 +215,7 @@ impl ChunkCache {
             }
             chunks
         } else {
-            let Some(chunks) = self.download_blocking(id, object, &range) else {
+            let Some(chunks) = self.download_blocking(object, &range) else {
                 let reason = "it is too slow, or too many reads wait for it; retry later";
                 return Some(Err(ObjectError::Unavailable(reason.to_owned())));
             };
@@ -252,13 +251,12 @@ impl ChunkCache {
     /// this one reaches its limit of waiting.
     fn download_blocking(
         &self,
-        id: u64,
-        object: &ObjectInfo,
+        object: &ObjectRead,
         range: &Range<u64>,
     ) -> Option<Vec<Arc<Chunk>>> {
         let may_wait = self.waiting() < WAITING_MAX
             && storage::spend_remote_wait(Duration::ZERO) != Some(Duration::ZERO);
-        let chunks = self.find_or_request(id, object, range, may_wait)?;
+        let chunks = self.find_or_request(object, range, may_wait)?;
         if !may_wait {
             return None;
         }
@@ -270,8 +268,7 @@ impl ChunkCache {
     /// Starts to download a range. Returns `false` if the cache has no room for this purpose.
     pub(super) fn prefetch(
         &self,
-        id: u64,
-        object: &ObjectInfo,
+        object: &ObjectRead,
         range: &Range<u64>,
         purpose: Prefetch,
     ) -> bool {
@@ -279,7 +276,7 @@ impl ChunkCache {
             return true;
         }
         let may_request = self.has_room(purpose);
-        let Some(chunks) = self.find_or_request(id, object, range, may_request) else {
+        let Some(chunks) = self.find_or_request(object, range, may_request) else {
             return false;
         };
 
@@ -333,37 +330,31 @@ impl ChunkCache {
     }
 
     /// Returns the chunks that cover a range, if all have been requested before.
-    fn find_cached(
-        &self,
-        id: u64,
-        object: &ObjectInfo,
-        range: &Range<u64>,
-    ) -> Option<Vec<Arc<Chunk>>> {
+    fn find_cached(&self, object: &ObjectRead, range: &Range<u64>) -> Option<Vec<Arc<Chunk>>> {
         let may_request = false;
-        self.find_or_request(id, object, range, may_request)
+        self.find_or_request(object, range, may_request)
     }
 
     /// Returns the chunks that cover a range. Missing blocks are requested if `may_request` is set;
     /// otherwise the result is then `None`.
     fn find_or_request(
         &self,
-        id: u64,
-        object: &ObjectInfo,
+        object: &ObjectRead,
         range: &Range<u64>,
         may_request: bool,
     ) -> Option<Vec<Arc<Chunk>>> {
-        let block_size = objects::block_bytes(&object.name);
+        let block_size = objects::block_bytes(&object.info.name);
         let mut position = range.start / block_size * block_size;
-        let end = range.end.div_ceil(block_size).saturating_mul(block_size).min(object.length);
+        let end = range.end.div_ceil(block_size).saturating_mul(block_size).min(object.info.length);
 
         let mut covering = Vec::new();
         let mut missing = Vec::new();
         let mut chunks = lock(&self.chunks);
         while position < end {
-            let chunk = match chunks.get((id, position), self.retry_interval) {
+            let chunk = match chunks.get((object.id, position), self.retry_interval) {
                 Some(chunk) => chunk,
                 None if may_request => {
-                    let chunk = chunks.insert(id, position..end, self.limit);
+                    let chunk = chunks.insert(object.id, position..end, self.limit);
                     missing.push(chunk.clone());
                     chunk
                 }

@@ -14,7 +14,7 @@ use storage::{DownloadGuard, Downloads};
 
 use super::lock;
 use super::lost::LostObjects;
-use crate::objects::{self, ObjectError, ObjectInfo, ObjectStore};
+use crate::objects::{self, CachedContent, ContentSource, ObjectError, ObjectInfo, ObjectStore};
 
 /// The maximum number of range reads that run at the same time.
 const REQUESTS_MAX: usize = 32;
@@ -26,9 +26,26 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The id of an object and the position of a chunk in it.
 pub(super) type ChunkKey = (u64, u64);
 
+/// The cause of a read of an object.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Requester {
+    /// A query, which others will probably repeat. It uses the cache on the disk.
+    Query,
+    /// A rewrite or a transfer, which reads once. It must not displace the data of queries.
+    Copy,
+}
+
+/// An object that is being read.
+#[derive(Clone, Debug)]
+pub(crate) struct ObjectRead {
+    pub(crate) id: u64,
+    pub(crate) info: ObjectInfo,
+    pub(crate) requester: Requester,
+}
+
 /// Chunks that are consecutive in one object, and the range that they cover.
 struct ChunkRun {
-    object: Arc<ObjectInfo>,
+    object: Arc<ObjectRead>,
     range: Range<u64>,
     chunks: Vec<Arc<Chunk>>,
 }
@@ -109,7 +126,7 @@ impl Chunk {
 #[derive(Debug, Default)]
 struct Queue {
     /// The chunks whose request has not started.
-    waiting: BTreeMap<ChunkKey, (Arc<ObjectInfo>, Arc<Chunk>)>,
+    waiting: BTreeMap<ChunkKey, (Arc<ObjectRead>, Arc<Chunk>)>,
     /// Their keys in the order of arrival. A key stays if its chunk joins an earlier request.
     order: VecDeque<ChunkKey>,
     /// The first chunk of each running request, oldest first.
@@ -126,12 +143,15 @@ impl Queue {
         }
 
         let mut keys = std::iter::from_fn(|| self.order.pop_front());
-        let (object, first) = keys.find_map(|key| self.waiting.remove(&key))?;
+        let (mut object, first) = keys.find_map(|key| self.waiting.remove(&key))?;
         let mut range = first.range.clone();
         let mut chunks = vec![first.clone()];
         while range.end - range.start < REQUEST_BYTES_MAX
-            && let Some((_, next)) = self.waiting.remove(&(first.id, range.end))
+            && let Some((next_object, next)) = self.waiting.remove(&(first.id, range.end))
         {
+            if next_object.requester == Requester::Query {
+                object = next_object;
+            }
             range.end = next.range.end;
             chunks.push(next);
         }
@@ -149,14 +169,17 @@ struct Request {
 }
 
 impl Request {
-    fn finish(mut self, result: Result<Bytes, ObjectError>) {
+    fn finish(mut self, result: Result<CachedContent, ObjectError>) {
         let id = self.chunks[0].id;
         // Other parts of a corrupt object can be intact, so a success proves nothing.
         if let Err(error) = &result {
             self.downloader.lost.note(id, Some(error));
         }
-        note_result(&mut lock(&self.downloader.failure), id, result.as_ref().err());
-        self.result = result;
+        // A hit in the cache on the disk does not end an outage.
+        if !result.as_ref().is_ok_and(|read| read.source == ContentSource::Cache) {
+            note_result(&mut lock(&self.downloader.failure), id, result.as_ref().err());
+        }
+        self.result = result.map(|read| read.content);
     }
 }
 
@@ -217,7 +240,7 @@ impl Downloader {
     }
 
     /// Downloads chunks of an object. It does not block.
-    pub(super) fn submit(self: &Arc<Self>, object: &ObjectInfo, chunks: Vec<Arc<Chunk>>) {
+    pub(super) fn submit(self: &Arc<Self>, object: &ObjectRead, chunks: Vec<Arc<Chunk>>) {
         if chunks.is_empty() {
             return;
         }
@@ -241,7 +264,11 @@ impl Downloader {
             let ChunkRun { object, range, chunks } = run;
             let request =
                 Request { downloader: self.clone(), chunks, result: Err(objects::cancelled()) };
-            self.store.get(&object, range, Box::new(move |result| request.finish(result)));
+            let done = Box::new(move |result| request.finish(result));
+            match object.requester {
+                Requester::Query => self.store.get_cached(&object.info, range, done),
+                Requester::Copy => self.store.get(&object.info, range, objects::uncached(done)),
+            }
         }
     }
 }

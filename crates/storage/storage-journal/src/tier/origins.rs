@@ -13,7 +13,10 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 
 use super::lock;
-use crate::objects::{ObjectCallback, ObjectError, ObjectInfo, ObjectStore, SMALL_BLOCKS_SUFFIX};
+use crate::objects::{
+    CachedContent, ObjectCallback, ObjectError, ObjectInfo, ObjectStore, SMALL_BLOCKS_SUFFIX,
+    uncached,
+};
 
 /// The maximum number of origins that one read tries, because markers could form a cycle.
 const ORIGINS_MAX: u32 = 16;
@@ -137,6 +140,23 @@ impl ObjectStore for FallbackStore {
             result => done(result),
         };
         self.inner.get(object, range, Box::new(fall_back));
+    }
+
+    fn get_cached(
+        &self,
+        object: &ObjectInfo,
+        range: Range<u64>,
+        done: ObjectCallback<CachedContent>,
+    ) {
+        let store = self.clone();
+        let copy = object.clone();
+        let wanted = range.clone();
+        let fall_back = move |result: Result<CachedContent, ObjectError>| match result {
+            // The original is not cached, because the copy will soon replace it.
+            Err(ObjectError::NotFound(_)) => store.get_original(copy, wanted, uncached(done)),
+            result => done(result),
+        };
+        self.inner.get_cached(object, range, Box::new(fall_back));
     }
 
     fn delete(&self, name: &str, done: ObjectCallback<()>) {

@@ -160,7 +160,7 @@ impl ObjectBuilder {
 
     /// Downloads the indexes of evicted extents, and starts to download up to `max_bytes` of each.
     fn download(&self, extents: &[ObjectExtent], max_bytes: usize) -> Result<(), FetchError> {
-        let evicted = |found: &ObjectExtent| self.read_state.reader(found.log).evicted;
+        let evicted = |found: &ObjectExtent| self.read_state.reader(found.log).evicted.for_copy();
         let extents = extents
             .iter()
             .filter(|found| self.local_extent(found.log, found.extent.base).is_none());
@@ -195,7 +195,8 @@ impl ObjectBuilder {
 
     fn copy_object(&mut self, found: &ObjectExtent) -> io::Result<()> {
         let read_state = self.read_state.clone();
-        let queries = read_state.reader(found.log).evicted.open(found).map_err(failed)?;
+        let queries =
+            read_state.reader(found.log).evicted.for_copy().open(found).map_err(failed)?;
         let mut from = found.extent.base;
         while from <= found.extent.last {
             let batches = match self.read_local(found, from) {

@@ -143,7 +143,7 @@ pub(crate) fn export(
     let shared_extents = evicted_prefix(&state, log, flushed);
     drop(state);
 
-    let object_reader = read_state.reader(log).evicted;
+    let object_reader = read_state.reader(log).evicted.for_copy();
     for stored in &shared_extents {
         object_reader.prefetch_index(stored);
     }

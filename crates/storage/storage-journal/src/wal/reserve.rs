@@ -262,7 +262,8 @@ mod tests {
 
     #[test]
     fn reserve_size_follows_demand_and_disk_size() {
-        let on = |total| Some(DiskSpace { total, available: total, rewrites: true });
+        let on =
+            |total| Some(DiskSpace { total, available: total, reclaimable: 0, rewrites: true });
         let need =
             ReserveDemand { flush: 256 << 20, data_file: 2 << 30, state: 10 << 20, manifest: 0 };
         let exact = (2 << 30) + (20 << 20) + MARGIN;

@@ -80,7 +80,8 @@ impl Vfs for SimFs {
     fn space(&self) -> Option<DiskSpace> {
         let disk = self.disk();
         let total = disk.reported_bytes?;
-        Some(DiskSpace { total, available: total.min(disk.free_bytes() as u64), rewrites: true })
+        let available = total.min(disk.free_bytes() as u64);
+        Some(DiskSpace { total, available, reclaimable: 0, rewrites: true })
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn VfsFile>> {
