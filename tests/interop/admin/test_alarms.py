@@ -220,6 +220,41 @@ def test_readers_are_silenced_by_their_users_and_hidden_by_a_deny_of_their_strea
     assert [one["object"]["kind"] for one in denied.all("alarms/silences")] == [one["kind"] for one in groups]
 
 
+def test_alarm_of_a_node_names_a_queue_only_to_users_who_see_everything(configured):
+    # The first reader creates the stream of the alarms.
+    reader = table("pipeline", name="reader", from_="$SYS/alarms", filter="false", to="unused")
+    server = configured('[security]\nallowed_hosts = ["127.0.0.1:9"]\n[alarms]\nmax_backlog = 1\n' + reader)
+    admin = set_up(server)
+    assert admin.request("PUT", "tenants/acme")[0] == 200
+    with amqp.connect(server.address("amqp"), "admin", ADMIN["password"]) as connection:
+        channel = connection.channel()
+        channel.confirm_delivery()
+        channel.queue_declare("payroll", durable=True)
+        channel.basic_publish("", "payroll", b"x" * 4096, pika.BasicProperties(delivery_mode=2))
+
+    grants = ["allow all subject **", "allow all stream **", "allow describe admin **", "allow all admin connector*"]
+    ada = add_user(server, admin, "ada", grants)
+    sink = {"definition": table("connector", type="sink", from_="$SYS/alarms", url="http://127.0.0.1:9")}
+
+    def places():
+        found = [path for path in ("alarms", "overview", "streams/__alarms/records") if "payroll" in str(read(path))]
+        with device(server, "ada") as client:
+            found += [] if client.subscribe("$SYS/alarms").is_failure else ["subscription"]
+        return found + (["sink"] if ada.request("PUT", "connectors/chat", sink)[0] < 300 else [])
+
+    def read(path):
+        return ada.request("GET", path)[1]
+
+    wait_until(lambda: "payroll" in str(read("streams/__alarms/records")), "the alarm is stored", 60)
+    assert places() == ["alarms", "overview", "streams/__alarms/records", "subscription", "sink"]
+    for deny in "describe queue payroll", "in acme describe stream x", "describe admin sites", "describe admin alarms":
+        assert admin.request("PUT", "users/ada", {"grants": [*grants, f"deny {deny}"]})[0] == 200
+        assert places() == [], deny
+        assert read("overview")["nodes"][0]["health"]["cause"]["type"] == "backlog_on_disk"
+        assert len(active(ada, "backlog")) == (deny != "describe admin alarms")
+    wait_until(lambda: "denied" in str(admin.get("connectors/chat")["health"]), "the sink stops")
+
+
 def test_crash_raises_an_alarm_until_it_is_acknowledged(configured, tmp_path):
     with Receiver() as hook:
         server = configured('[history]\ninterval = "100ms"\n' + hook.alarm_sink())
@@ -279,11 +314,14 @@ def test_hub_keeps_the_losses_and_crashes_of_a_site_until_each_is_acknowledged(t
         return admin.all(f"alarms?raised=true&match={kind}")
 
     with Network(tmp_path) as network:
-        admin = set_up(network.hub(stream("sites")))
+        admin = set_up(hub := network.hub(stream("sites")))
+        denied = add_user(hub, admin, "bob", ["allow describe admin sites", "deny describe queue tills"])
         site = network.site(**ADMIN)
         for _ in range(2):
             overflow()
             (alarm,) = wait_until(lambda: active("records_lost"), "the hub has the loss", 40)
+            for path in "alarms", "sites/s1":
+                assert "tills" in str(admin.get(path)) and "tills" not in str(denied.get(path))
             assert admin.request("POST", f"alarms/{alarm['number']}/acknowledge")[0] == 204
             wait_until(lambda: not active("records_lost"), "the alarm clears")
 

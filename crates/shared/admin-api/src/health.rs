@@ -6,12 +6,14 @@
 //! ```text
 //! object   the reference to an object, its name in a sentence, and its page in the console
 //! cause    the causes of problems
+//! details  the parts of a cause that only some readers get
 //! kind     the kinds of alarms
 //! policy   the state, the kind of alarm and the delay that follow from a cause
 //! wording  the sentence and the remedy for a cause
 //! ```
 
 mod cause;
+mod details;
 mod kind;
 mod object;
 mod policy;
@@ -23,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 pub use cause::{Cause, Figure};
+pub use details::HIDDEN_DETAILS;
 pub use kind::AlarmKind;
 pub use object::{ObjectKind, ObjectRef};
 pub use policy::EVENT_DURATION_MS;

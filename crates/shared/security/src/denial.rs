@@ -67,6 +67,9 @@ pub enum Denial {
     /// This stream has administrative events, whose permission a copy would bypass.
     #[display("copy stream {_0}")]
     AdminStreamCopy(String),
+    /// The client reads the published alarms, which can name an object that one of its denies hides.
+    #[display("read the published alarms, because they can name objects that a deny hides")]
+    HiddenAlarms,
     /// A consumer would deliver to this internal subject.
     #[display("deliver to the internal subject {_0}")]
     InternalDelivery(String),
@@ -139,6 +142,7 @@ impl Denial {
             Self::Tenant(name) => Self::Tenant(short(name)),
             Self::Operation(operation) => Self::Operation(short(operation)),
             Self::TooManyBindings(_)
+            | Self::HiddenAlarms
             | Self::ServiceWithoutLogin
             | Self::LeafLinkWithoutLogin
             | Self::ServerUsers
@@ -164,6 +168,7 @@ impl Denial {
             | Self::Tenant(text)
             | Self::Operation(text) => text.len(),
             Self::TooManyBindings(_)
+            | Self::HiddenAlarms
             | Self::ServiceWithoutLogin
             | Self::LeafLinkWithoutLogin
             | Self::ServerUsers

@@ -85,6 +85,8 @@ pub struct Permissions {
     counts_captured: bool,
     /// See [`Self::is_sync_service`]. The encoding omits it.
     is_sync_service: bool,
+    /// `true` if a deny for another tenant can hide an object there. The encoding omits it.
+    hides_foreign_objects: bool,
     /// It includes the shared parts, and is zero in the default tenant. The encoding omits it.
     cost: CheckCost,
     charge: Charge,
@@ -169,6 +171,24 @@ fn actions_of(grant: &Grant) -> Actions {
         true => grant.actions.with([Action::Purge, Action::Delete, Action::Alter]),
         false => grant.actions,
     }
+}
+
+/// The kinds of resources that alarms name, and the actions whose deny can hide such a name.
+const NAMED_KINDS: [ResourceKind; 5] = [
+    ResourceKind::Subject,
+    ResourceKind::Stream,
+    ResourceKind::Queue,
+    ResourceKind::Group,
+    ResourceKind::Agent,
+];
+const REVEALING_ACTIONS: [Action; 2] = [Action::Describe, Action::Consume];
+/// The areas of the admin API whose objects alarms name.
+const NAMED_AREAS: [&str; 4] = ["connections", "connectors", "pipelines", "sites"];
+
+fn can_hide_objects(grant: &Grant) -> bool {
+    grant.effect == Effect::Deny
+        && NAMED_KINDS.contains(&grant.kind)
+        && REVEALING_ACTIONS.into_iter().any(|action| grant.actions.has(action))
 }
 
 /// Compiles grants into [`Permissions`].
@@ -276,6 +296,7 @@ impl<'a> PermissionsBuilder<'a> {
                 continue;
             }
             if !grant.applies_in(self.tenant) {
+                self.permissions.hides_foreign_objects |= can_hide_objects(grant);
                 continue;
             }
             self.add_grant(grant, &source);
@@ -708,6 +729,20 @@ impl Permissions {
     /// Returns `true` if a grant denies any action on some resource of this kind.
     pub fn has_any_deny(&self, kind: ResourceKind) -> bool {
         self.kinds[kind as usize].denied != 0
+    }
+
+    /// Returns `true` if a deny in any tenant can hide an object that an alarm names. Such a client
+    /// must get no text that can name any object (ADR 173).
+    pub fn hides_objects(&self) -> bool {
+        let has_hiding_deny =
+            |kind| REVEALING_ACTIONS.into_iter().any(|action| self.has_deny(action, kind));
+        let is_denied =
+            |area: &str| self.denies(Action::Describe, ResourceKind::Admin, area.as_bytes());
+
+        self.hides_foreign_objects
+            || self.shared.iter().any(|SharedPart(part)| part.hides_foreign_objects)
+            || NAMED_KINDS.into_iter().any(has_hiding_deny)
+            || NAMED_AREAS.into_iter().any(is_denied)
     }
 
     /// Returns `true` if a grant allows any action on some resource of this kind.

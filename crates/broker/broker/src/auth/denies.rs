@@ -12,6 +12,7 @@ use catalog::Catalog;
 use hashbrown::HashSet;
 use model::filter::Filter;
 use model::record::{Address, Exchange};
+use model::system_subjects::{ALARMS, AdminSubject};
 use security::{Action, Denial, Permissions, ResourceKind, Symbol};
 
 use super::permissions::{grant_name, lacks_permission, resource_of, symbols};
@@ -97,6 +98,21 @@ fn lacks_filter(action: Action, filter: &Filter) -> Denial {
     lacks_permission(action, ResourceKind::Subject, filter.to_string().as_bytes())
 }
 
+/// Checks the reading of an admin subject, by a subscription or from its stream.
+pub(crate) fn check_admin_subject(
+    permissions: &Permissions,
+    admin: AdminSubject,
+) -> Result<(), Denial> {
+    if !permissions.allows(Action::Describe, ResourceKind::Admin, admin.area.as_bytes()) {
+        return Err(Denial::lacks(Action::Describe, ResourceKind::Admin, admin.area));
+    }
+    // All readers get the same message, which can name any object of any tenant.
+    if admin.subject == ALARMS && permissions.hides_objects() {
+        return Err(Denial::HiddenAlarms);
+    }
+    Ok(())
+}
+
 /// Checks a subscription, which is denied if it can receive nothing. A member of the group with the
 /// key `group` is denied if it cannot receive everything, because it would take the group's messages.
 pub(crate) fn check_subscription(
@@ -104,10 +120,8 @@ pub(crate) fn check_subscription(
     filter: &Filter,
     group: Option<&Bytes>,
 ) -> Result<(), Denial> {
-    if let Some(admin) = model::system_subjects::AdminSubject::of_filter(filter)
-        && !permissions.allows(Action::Describe, ResourceKind::Admin, admin.area.as_bytes())
-    {
-        return Err(Denial::lacks(Action::Describe, ResourceKind::Admin, admin.area));
+    if let Some(admin) = AdminSubject::of_filter(filter) {
+        check_admin_subject(permissions, admin)?;
     }
 
     if let Some(group) = group {

@@ -284,12 +284,14 @@ fn is_implied_by_other_grants(
 
 /// Decides an action on the stream of an admin subject, which only the grants for its area allow.
 fn can_access_admin_stream(permissions: &Permissions, action: Action, admin: AdminSubject) -> bool {
-    let required = match action {
-        Action::Consume | Action::Describe => Action::Describe,
-        Action::Purge => Action::Alter,
-        Action::Publish | Action::Create | Action::Alter | Action::Delete => return false,
+    let allows = |action| permissions.allows(action, ResourceKind::Admin, admin.area.as_bytes());
+    let is_allowed = match action {
+        Action::Consume => denies::check_admin_subject(permissions, admin).is_ok(),
+        Action::Describe => allows(Action::Describe),
+        Action::Purge => allows(Action::Alter),
+        Action::Publish | Action::Create | Action::Alter | Action::Delete => false,
     };
-    permissions.allows(required, ResourceKind::Admin, admin.area.as_bytes())
+    is_allowed
         && !permissions.denies(action, ResourceKind::Stream, admin.stream.as_bytes())
         && !permissions.denies(action, ResourceKind::Subject, admin.subject.as_bytes())
 }

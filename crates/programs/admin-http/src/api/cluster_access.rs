@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use super::audit_hook::AuditedAction;
 use super::context::{ApiContext, check_origin, credentials, is_local_request, needs_credentials};
+use super::routes::alarms;
 use super::{ApiResult, HttpError};
 use crate::front::ATTEMPT_TIMEOUT;
 use crate::{ClusterFront, Peer, ServerStatus};
@@ -209,6 +210,23 @@ pub(super) async fn can_describe(front: &ClusterFront, parts: &Parts, area: &str
     matches!(decision(front.connect(0, &request).await).await, Decision::Approved)
 }
 
+/// Returns `true` if the caller gets the texts that can name any object. Without a leader, only those
+/// callers do that need no decision.
+pub(super) async fn can_see_details(front: &ClusterFront, parts: &Parts) -> bool {
+    let Ok(client) = client(front, parts) else { return false };
+    if client.has_cluster_secret {
+        return true;
+    }
+
+    match decision(front.connect(0, &question(client, parts, alarms::AREA, None)).await).await {
+        Decision::Approved => true,
+        Decision::Refused(error) if error.code != Code::Unavailable => false,
+        Decision::Refused(_) | Decision::Unanswered(_) => {
+            !needs_credentials(&front.services, parts)
+        }
+    }
+}
+
 /// Authorizes a change of the cluster. It is audited before it is made, because it can close the
 /// kernel. `is_bootstrap` means that the change founds a cluster or joins one.
 pub(super) async fn authorize_change(
@@ -298,6 +316,11 @@ async fn check(status: &Arc<ServerStatus>, request: Authorize) -> ApiResult<()> 
     let request = builder.body(()).map_err(|error| HttpError::invalid(error.to_string()))?;
 
     let cx = ApiContext::from_request_parts(&mut request.into_parts().0, status).await?;
+    // This is the question of `can_see_details`, whose refusal fails no request and is not audited.
+    if area == alarms::AREA && !cx.can_see_details(&area) {
+        return Err(HttpError::new(Code::PermissionDenied, admin_api::HIDDEN_DETAILS));
+    }
+
     let Some(change) = change else { return cx.require_describe(&area).map(drop) };
     cx.require_alter(&area)?;
     cx.audit_server(change)

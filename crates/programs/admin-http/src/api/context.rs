@@ -577,6 +577,17 @@ impl ApiContext {
         self.admin_client().has_permission(Action::Describe, area)
     }
 
+    /// Returns the caller in its own tenant, where its `admin` grants are checked.
+    pub(super) fn admin_caller(&self) -> service::Caller {
+        service::Caller::of(self.admin_client())
+    }
+
+    /// Returns `true` if the caller gets the texts of an admin area that can name any object. The
+    /// area of all parts of the server is `alarms`.
+    pub(super) fn can_see_details(&self, area: &str) -> bool {
+        self.can_describe(area) && !self.admin_caller().permissions.hides_objects()
+    }
+
     /// Returns `true` if the caller can change this admin area.
     pub(super) fn can_alter(&self, area: &str) -> bool {
         self.admin_client().has_permission(Action::Alter, area)

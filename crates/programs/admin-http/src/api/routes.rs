@@ -3,7 +3,7 @@
 mod access_policy;
 #[cfg(feature = "standard")]
 mod agents;
-mod alarms;
+pub(super) mod alarms;
 mod audit;
 #[cfg(feature = "standard")]
 mod backups;

@@ -22,6 +22,23 @@ fn blocking_catch_up(view: &ClusterView, shard: u16) -> Option<ClusterCatchUp> {
     catch_ups.find(|catch_up| catch_up.blocks_shard)
 }
 
+/// Returns `true` if a replica has a fault, whose text can name streams.
+pub fn has_faults(view: &ClusterView) -> bool {
+    view.nodes.iter().any(|node| {
+        node.fault.is_some() || node.replicas.iter().any(|replica| replica.fault.is_some())
+    })
+}
+
+/// Replaces the texts of all faults, for a reader who gets no details.
+pub fn hide_faults(view: &mut ClusterView) {
+    for node in &mut view.nodes {
+        let of_data_shards = node.replicas.iter_mut().flat_map(|replica| &mut replica.fault);
+        for fault in node.fault.iter_mut().chain(of_data_shards) {
+            admin_api::HIDDEN_DETAILS.clone_into(fault);
+        }
+    }
+}
+
 /// Returns the fault of a node's replica.
 fn fault_of(node: &NodeView, shard: u16) -> Option<&String> {
     if shard == 0 { node.fault.as_ref() } else { node.replica_of(shard)?.fault.as_ref() }
@@ -136,6 +153,18 @@ pub(super) mod tests {
         let expected = "The replica of shard 1 on node a is fetching the records that it lacks \
                         (3 MiB left, about 10 minutes).";
         assert_eq!(messages(catching_up(Some("b"), false)), [expected]);
+    }
+
+    #[test]
+    fn hidden_faults_name_no_stream() {
+        let mut view = catching_up(None, false);
+        assert!(!has_faults(&view));
+        view.nodes[0].replicas[0].fault = Some("no replica can read stream payroll".to_owned());
+        assert!(has_faults(&view));
+        view.nodes[0].fault = Some("no replica can read queue payroll".to_owned());
+
+        hide_faults(&mut view);
+        assert!(has_faults(&view) && !format!("{view:?}").contains("payroll"));
     }
 
     #[test]

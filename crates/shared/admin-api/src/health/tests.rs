@@ -141,6 +141,20 @@ fn every_kind_of_alarm_has_an_example_without_a_command() {
 }
 
 #[test]
+fn no_example_names_another_object_once_its_names_and_details_are_hidden() {
+    // The error of a mirror names its own source.
+    for mut example in examples().into_iter().filter(|it| it.object.kind != ObjectKind::Stream) {
+        example.cause.hide_names(|_, _| false);
+        example.hide_details();
+
+        let shown = format!("{:?}", example.cause);
+        for name in ["orders", "prices", "queue jobs", "DLQ"] {
+            assert!(!shown.contains(name), "{shown}");
+        }
+    }
+}
+
+#[test]
 fn page_of_messages_is_current() {
     let mut page = INTRODUCTION.to_owned();
     for example in examples() {

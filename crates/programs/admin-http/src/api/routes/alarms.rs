@@ -15,7 +15,7 @@ use crate::alarms::AlarmCollector;
 use crate::suppressions::{Author, StoreError, SuppressionStore};
 
 /// The area of `admin` grants for all alarms, and for the parts of the server.
-const AREA: &str = "alarms";
+pub(in crate::api) const AREA: &str = "alarms";
 
 define_routes!(list, acknowledge, silences, add_silence, delete_silence);
 

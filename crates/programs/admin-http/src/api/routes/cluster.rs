@@ -13,10 +13,13 @@ use axum::http::request::Parts;
 use cluster::{Operation, OperationError};
 
 use super::prelude::*;
-use crate::api::cluster_access::{AREA, authorize_change, authorize_read, can_describe};
+use crate::api::cluster_access::{
+    AREA, authorize_change, authorize_read, can_describe, can_see_details,
+};
 use crate::metrics::collection;
 use crate::{ClusterFront, ServerStatus};
 use node::cluster::disaster_recovery::inspect_standby;
+use node::cluster::problems::{has_faults, hide_faults};
 use node::cluster::settings;
 use node::cluster::view::describe;
 
@@ -68,7 +71,11 @@ async fn show(
     authorize_read(front, &parts, AREA).await?;
     // An older view could show a node as stoppable although another one has just stopped.
     front.node.refresh_view().await;
-    let view = front.node.view().borrow().clone();
+    let mut view = front.node.view().borrow().clone();
+    if has_faults(&view) && !can_see_details(front, &parts).await {
+        hide_faults(Arc::make_mut(&mut view));
+    }
+
     let id = Some(front.services.config.node().cluster_id.clone()).filter(|id| !id.is_empty());
     let mut cluster = describe(&view, front.node.name(), id, &front.services.monitor.alarms);
     if details {

@@ -119,7 +119,13 @@ async fn show(
     cx: ApiContext,
 ) -> ApiResult<Json<Overview>> {
     let services = cx.require_describe("metrics")?;
-    Ok(Json(view(&status, services, &totals::current(&status, services).await)))
+    let mut overview = view(&status, services, &totals::current(&status, services).await);
+    if !cx.can_see_details(super::alarms::AREA) {
+        for node in &mut overview.nodes {
+            node.health.hide_details(admin_api::ObjectRef::node(&node.name));
+        }
+    }
+    Ok(Json(overview))
 }
 
 /// Returns the messages that the clients of all protocols have received from one node.

@@ -1,8 +1,8 @@
 //! `/sites`: the sites that synchronize with this hub, and this server itself if it is a site.
 
 use admin_api::{
-    MergedSiteSettings, PutSiteGroup, Site, SiteFilter, SiteGroup, SiteGroupPreview,
-    SiteSettingsChange, SortQuery, SortedPage,
+    HIDDEN_DETAILS, MergedSiteSettings, ObjectKind, ObjectRef, PutSiteGroup, Site, SiteFilter,
+    SiteGroup, SiteGroupPreview, SiteSettingsChange, SortQuery, SortedPage,
 };
 use broker::Fields;
 use config::{LEAF_LINK_KEYS, ManagedSettings};
@@ -41,7 +41,16 @@ async fn all(cx: &ApiContext) -> ApiResult<Vec<Site>> {
     {
         sites.insert(sites.partition_point(|site| site.name < own.name), own);
     }
+    if !cx.can_see_details(AREA) {
+        sites.iter_mut().for_each(|site| hide_details(site, tenant.api_name()));
+    }
     Ok(sites)
+}
+
+/// Removes the sentences of the site's own alarms, which can name any of its objects.
+fn hide_details(site: &mut Site, tenant: &str) {
+    site.health.hide_details(ObjectRef::new(ObjectKind::Site, tenant, &site.name));
+    site.alarms.iter_mut().for_each(|alarm| HIDDEN_DETAILS.clone_into(&mut alarm.message));
 }
 
 /// Lists the sites. `sort=-state` begins with the offline and the failing ones.

@@ -1,6 +1,6 @@
 //! `/storage`: statistics of the storage engine and the memory budget, damage, and the clock.
 
-use admin_api::{Damage, Storage};
+use admin_api::{Damage, HIDDEN_DETAILS, Storage};
 use model::budget::MemoryClass;
 use storage::Health;
 
@@ -20,10 +20,18 @@ async fn show(cx: ApiContext) -> ApiResult<Json<Storage>> {
     let used = MemoryClass::ALL
         .iter()
         .map(|class| (class.name().to_owned(), services.budget.used_by(*class)));
+
+    let mut tier = tier(&services.state);
+    if let Some(fault) = tier.as_mut().and_then(|tier| tier.fault.as_mut())
+        && !cx.can_see_details(super::alarms::AREA)
+    {
+        HIDDEN_DETAILS.clone_into(fault);
+    }
+
     Ok(Json(Storage {
         health: health_name(&stats.health).to_owned(),
         disk_bytes: stats.disk_bytes,
-        tier: tier(&services.state),
+        tier,
         pending_bytes: stats.pending_bytes,
         written_bytes: stats.written_bytes,
         commits: stats.commits,
@@ -76,6 +84,10 @@ async fn list_damage(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<
         all.extend(of_shard);
     }
     all.sort_by_key(|damage| damage.detected_ms);
+    if !cx.can_see_details(super::alarms::AREA) {
+        let owners = all.iter_mut().filter_map(|damage| damage.owner.as_mut());
+        owners.for_each(|owner| HIDDEN_DETAILS.clone_into(owner));
+    }
 
     let numbered = (1..).zip(all).map(|(number, damage)| Damage { number, ..damage });
     let items = numbered.filter(|damage| damage.number > after && paginator.matches(&damage.file));

@@ -64,13 +64,20 @@ pub(in crate::api::routes) fn reader_health(cx: &ApiContext, key: &ConsumerKey) 
 pub(super) struct ObjectAccess<'a> {
     cx: &'a ApiContext,
     caller: Caller,
+    /// The caller in its own tenant.
+    admin: Caller,
     /// The areas that the caller can describe, as far as they were needed.
     areas: Mutex<BTreeMap<&'static str, bool>>,
 }
 
 impl<'a> ObjectAccess<'a> {
     pub(super) fn of(cx: &'a ApiContext) -> Self {
-        Self { cx, caller: Caller::of(cx.client()), areas: Mutex::default() }
+        Self {
+            cx,
+            caller: Caller::of(cx.client()),
+            admin: cx.admin_caller(),
+            areas: Mutex::default(),
+        }
     }
 
     fn can_describe_area(&self, area: &'static str) -> bool {
@@ -104,19 +111,28 @@ impl<'a> ObjectAccess<'a> {
     /// Returns `true` if a deny hides the object, which overrides all other grants.
     pub(super) fn is_hidden(&self, object: &ObjectRef) -> bool {
         let is_denied = |action: Action, kind: ResourceKind, name: &str| {
-            let decision = self.caller.permissions.decide(action, kind, name.as_bytes());
-            matches!(decision, Decision::Denied)
+            // The permissions are those of the selected tenant, and cannot decide about another one.
+            if !self.is_in_tenant(object) {
+                return self.caller.permissions.hides_objects();
+            }
+            self.caller.permissions.denies(action, kind, name.as_bytes())
         };
+        let is_area_denied = |area: &str| {
+            self.admin.permissions.denies(Action::Describe, ResourceKind::Admin, area.as_bytes())
+        };
+
         let has_own_deny = match guard(object.kind) {
             Guard::Resource(kind) => is_denied(Action::Describe, kind, &object.name),
-            Guard::Area(_) => {
-                object.kind == ObjectKind::Topic
-                    && is_denied(Action::Consume, ResourceKind::Subject, &object.name)
+            Guard::Area(area) => {
+                is_area_denied(area)
+                    || (object.kind == ObjectKind::Device && is_area_denied("connections"))
+                    || (object.kind == ObjectKind::Topic
+                        && is_denied(Action::Consume, ResourceKind::Subject, &object.name))
             }
         };
         let has_denied_stream = stream_of(object)
             .is_some_and(|stream| is_denied(Action::Describe, ResourceKind::Stream, stream));
-        self.is_in_tenant(object) && (has_own_deny || has_denied_stream)
+        has_own_deny || has_denied_stream
     }
 
     pub(super) fn can_see(&self, object: &ObjectRef) -> bool {
@@ -184,6 +200,10 @@ impl<'a> ObjectAccess<'a> {
     pub(super) fn visible_part(&self, alarm: Alarm) -> Option<Alarm> {
         let visible = alarm.problems().filter(|problem| self.can_see(&problem.object));
         let mut visible: Vec<Problem> = visible.cloned().collect();
+        // Whoever sees an object with details has the grant for them, so only a deny can hide them.
+        if self.admin.permissions.hides_objects() {
+            visible.iter_mut().for_each(Problem::hide_details);
+        }
         for problem in &mut visible {
             problem.cause.hide_names(|kind, name| self.can_see_name(&alarm.tenant, kind, name));
         }
