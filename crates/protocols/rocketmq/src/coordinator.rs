@@ -10,6 +10,7 @@ mod locks;
 mod rates;
 mod replies;
 mod rows;
+mod unsubscribed;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 use admin_api::RocketMqGroupSpec;
 use broker_api::{
     AuditedChange, ConnId, ConsumerName, Coordinator, Effects, GroupInfo, GroupOffset, Member,
-    MemberFilter, Now, Requester,
+    MemberFilter, Now, Requester, UnsubscribedStream,
 };
 use bytes::Bytes;
 use serde::Serialize;
@@ -30,6 +31,7 @@ use self::rows::{
     FORMER, GROUP, GROUP_STREAM_KINDS, KIND, LOCK, OFFSET, POP, RESET, ROW_BYTES, Rows, STREAM,
     TOPIC, TRANSACTION, key, offset_key, offset_of, queue_key, stream_key,
 };
+use self::unsubscribed::Comparisons;
 use crate::commands::{
     COORDINATOR, ClientDetails, Command, Event, Frame, GroupSettings, GroupState, Queue, Rejection,
     TopicSettings, Transaction, json,
@@ -96,6 +98,7 @@ pub(crate) struct GroupCoordinator {
     locks: Locks,
     rates: Rates,
     replies: Replies,
+    comparisons: Comparisons,
     /// The open transactions with the number of their checks since the start.
     transactions: BTreeMap<u64, (Transaction, u32)>,
     /// The Unix time of each transaction's next check, unless it waits for a producer.
@@ -156,6 +159,7 @@ impl GroupCoordinator {
         let settings = self.ensure_group(group)?;
         if let Some(stream) = stream {
             self.put(stream_key(STREAM, group, &stream), Bytes::new())?;
+            unsubscribed::unmark(&mut self.rows, group, &stream);
         }
         ok(&settings)
     }
@@ -242,6 +246,7 @@ impl GroupCoordinator {
         if is_stored {
             self.put(offset_key(group, queue), offset.to_be_bytes().to_vec().into())?;
             self.rows.set(queue_key(RESET, group, queue), None);
+            unsubscribed::unmark(&mut self.rows, group, &queue.stream);
         }
         ok(&is_stored)
     }
@@ -256,6 +261,7 @@ impl GroupCoordinator {
             self.rows.set(offset_key(group, queue), Some(offset.to_be_bytes().to_vec().into()));
             // The mark is needed without members too, because they rejoin after a failover.
             self.rows.set(queue_key(RESET, group, queue), Some(Bytes::new()));
+            unsubscribed::unmark(&mut self.rows, group, &queue.stream);
         }
         self.clients.announce(group, Event::Reset, out);
         ok(&())
@@ -459,7 +465,10 @@ impl GroupCoordinator {
             Command::Open { stream } => return self.open(group, stream),
             Command::Configure(spec, stored) => drop(self.configure(group, spec, stored)?),
             Command::Join { client, rebalances, details } => {
-                return self.join(conn, group, client, rebalances, details, out);
+                let answer = self.join(conn, group, client, rebalances, details, out)?;
+                // Each heartbeat joins again, so a running group is compared regularly.
+                self.comparisons.schedule(now.instant, group);
+                return Ok(answer);
             }
             Command::Leave { client } => self.clients.leave(conn, group, client, out),
             Command::Members => return ok(&self.clients.rebalancing(group)),
@@ -619,15 +628,20 @@ impl Coordinator for GroupCoordinator {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let now = self.now?;
-        let (due_ms, _) = self.due.first()?;
-        let wait_ms = due_ms.saturating_sub(now.unix_ms).clamp(0, CHECK_INTERVAL_MS);
-        Some(now.instant + Duration::from_millis(wait_ms.unsigned_abs()))
+        let next_check = self.now.zip(self.due.first()).map(|(now, (due_ms, _))| {
+            let wait_ms = due_ms.saturating_sub(now.unix_ms).clamp(0, CHECK_INTERVAL_MS);
+            now.instant + Duration::from_millis(wait_ms.unsigned_abs())
+        });
+        next_check.into_iter().chain(self.comparisons.deadline()).min()
     }
 
-    /// Asks producers for the outcomes of the transactions that are due.
+    /// Marks the unsubscribed streams of groups, and asks producers for the outcomes of the
+    /// transactions that are due.
     fn on_timeout(&mut self, now: Now, out: &mut Effects) {
         self.now = Some(now);
+        self.comparisons.run_due(now.instant, &self.clients, &mut self.rows);
+        self.rows.flush(out);
+
         for _ in 0..CHECKS_PER_STEP {
             let Some(&(due_ms, id)) = self.due.first() else { return };
             if due_ms > now.unix_ms {
@@ -666,6 +680,7 @@ impl Coordinator for GroupCoordinator {
         self.rows.len() * ROW_BYTES
             + (self.transactions.len() + self.locks.len() + self.replies.len()) * ENTRY_BYTES
             + self.rates.len() * RATE_ENTRIES * ENTRY_BYTES
+            + self.comparisons.len() * ENTRY_BYTES
             + self.clients.memory()
     }
 
@@ -688,6 +703,10 @@ impl Coordinator for GroupCoordinator {
             let row = self.rows.get(&key(&[STREAM, at.group, b"\0", at.stream]));
             GroupOffset { has_consumers: row.is_some(), ..at }
         }))
+    }
+
+    fn unsubscribed_streams(&self) -> Vec<UnsubscribedStream<'_>> {
+        unsubscribed::marked(&self.rows)
     }
 
     fn groups(&self) -> Box<dyn Iterator<Item = GroupInfo<'_>> + '_> {

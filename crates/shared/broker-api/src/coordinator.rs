@@ -235,6 +235,13 @@ pub struct UnsubscribedStream<'a> {
     pub stream: &'a [u8],
 }
 
+impl UnsubscribedStream<'_> {
+    /// The time for which a group must run with only other streams. It lets the members start and
+    /// stop one by one, and limits the writes of a group that keeps changing. The coordinator stores
+    /// the result, so it lasts while the group has no members.
+    pub const DELAY: std::time::Duration = std::time::Duration::from_secs(10);
+}
+
 /// The output of a coordinator. The rows are persisted atomically before the replies are sent.
 #[derive(Debug, Default)]
 pub struct Effects {

@@ -132,6 +132,8 @@ pub(super) struct ConsumedTopic {
     pub(super) topic: Topic,
     /// The number of its partitions when the group began to read it.
     pub(super) initial_partitions: i32,
+    /// `true` if the group has last run with only other topics.
+    pub(super) is_unsubscribed: bool,
 }
 
 /// The partitions of one topic in an assignment.

@@ -81,7 +81,7 @@ impl AssignedGroup {
 
 impl Group {
     /// Changes the list of topics in which a share group can have a read position, and stores it.
-    /// Adding a known topic only raises its number of partitions.
+    /// Adding a known topic only raises its number of partitions, and makes it count as subscribed.
     pub(super) fn change_consumed(
         &mut self,
         removed: &[Text],
@@ -99,26 +99,35 @@ impl Group {
         for topic in added {
             // A topic that was deleted and created again has another ID, and counts as new.
             let old = assigned.consumed.get(&topic.name).filter(|old| old.topic.id == topic.id);
-            let is_new_or_grown = old.is_none_or(|old| old.topic.partitions < topic.partitions);
-            if is_new_or_grown {
+            let is_changed = old
+                .is_none_or(|old| old.is_unsubscribed || old.topic.partitions < topic.partitions);
+            if is_changed {
                 // This number stays as it was when the group began to read the topic.
                 let initial_partitions = old.map_or(topic.partitions, |old| old.initial_partitions);
                 let topic = Topic { name: topic.name.detached(), ..*topic };
-                assigned
-                    .consumed
-                    .insert(topic.name.clone(), ConsumedTopic { topic, initial_partitions });
+                let consumed = ConsumedTopic { topic, initial_partitions, is_unsubscribed: false };
+                assigned.consumed.insert(consumed.topic.name.clone(), consumed);
                 has_changed = true;
             }
         }
 
         if has_changed {
-            let topics = self.consumed();
-            let initial = self.initial_partitions();
-            // A group without topics has no row.
-            let value = (!topics.is_empty())
-                .then(|| [internal::encode(&topics), internal::encode(&initial)].concat().into());
-            cx.out.rows.push(([ROW_PREFIX, self.id.as_bytes()].concat().into(), value));
+            // A member can fetch from a topic while it gives up the partitions of that topic.
+            self.marked_epoch = None;
+            self.store_consumed(cx);
         }
+    }
+
+    /// Stores the topics of a share group. A group without topics has no row.
+    pub(super) fn store_consumed(&self, cx: &mut Context<'_>) {
+        let all = self.assigned.iter().flat_map(|assigned| assigned.consumed.values());
+        let marks: Vec<bool> = all.map(|consumed| consumed.is_unsubscribed).collect();
+        let value = (!marks.is_empty()).then(|| {
+            let topics = internal::encode(&self.consumed());
+            let initial = internal::encode(&self.initial_partitions());
+            [topics, initial, internal::encode(&marks)].concat().into()
+        });
+        cx.out.rows.push(([ROW_PREFIX, self.id.as_bytes()].concat().into(), value));
     }
 
     /// Returns the topics in which a share group can have a position.
@@ -137,9 +146,11 @@ impl Group {
     pub(super) fn restore_share(&mut self, row: &[u8]) {
         let (topics, rest) =
             internal::decode::<Vec<Topic>>(Bytes::copy_from_slice(row)).unwrap_or_default();
-        let (initial, _) = internal::decode::<Vec<i32>>(rest).unwrap_or_default();
-        let consumed = topics.into_iter().zip(initial).map(|(topic, initial_partitions)| {
-            (topic.name.clone(), ConsumedTopic { topic, initial_partitions })
+        let (initial, rest) = internal::decode::<Vec<i32>>(rest).unwrap_or_default();
+        let (marks, _) = internal::decode::<Vec<bool>>(rest).unwrap_or_default();
+        let entries = topics.into_iter().zip(initial).zip(marks);
+        let consumed = entries.map(|((topic, initial_partitions), is_unsubscribed)| {
+            (topic.name.clone(), ConsumedTopic { topic, initial_partitions, is_unsubscribed })
         });
         let consumed = consumed.collect();
         let assigned = AssignedGroup { is_share: true, consumed, ..AssignedGroup::default() };

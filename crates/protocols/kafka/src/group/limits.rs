@@ -38,9 +38,8 @@ pub const NEW_MEMBER_JOIN_MAX: Duration = Duration::from_secs(5 * 60);
 pub const VACANT_GROUP_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// The interval at which a group is checked for expired offsets.
 pub const SWEEP_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// The time after a change of its subscriptions at which a group is checked. It lets the members of
-/// a group start and stop one by one, and limits the writes of one that keeps changing.
-pub const SUBSCRIPTION_SWEEP_DELAY: Duration = Duration::from_secs(10);
+/// The time after a change of its subscriptions at which a group is checked.
+pub const SUBSCRIPTION_SWEEP_DELAY: Duration = broker_api::UnsubscribedStream::DELAY;
 /// How long offsets are retained after their group becomes empty (`offsets.retention.minutes`).
 pub const OFFSET_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 

@@ -1,7 +1,10 @@
-//! The offsets in topics that no member of a running group subscribes to (KIP-496).
+//! The positions in topics that no member of a running group subscribes to.
 //!
-//! They expire although the group has members, and their lag is no risk. The mark is stored with each
-//! offset, because a group that runs only at night has no subscriptions during the day.
+//! Their lag is no risk, and such offsets expire although the group has members (KIP-496). The mark is
+//! stored with each offset, or with each topic of a share group, because a group that runs only at
+//! night has no subscriptions during the day.
+
+use std::collections::BTreeSet;
 
 use broker_api::UnsubscribedStream;
 use kafka_codec::Text;
@@ -20,13 +23,15 @@ impl Group {
         }
     }
 
-    /// Returns `true` if the marks of the offsets can differ from the subscriptions.
+    /// Returns `true` if the marks can differ from the subscriptions.
     pub(super) fn has_outdated_marks(&self) -> bool {
         let epoch = self.subscription_epoch();
-        epoch.is_some() && epoch != self.marked_epoch && !self.offsets.is_empty()
+        let has_positions = !self.offsets.is_empty()
+            || self.assigned.as_ref().is_some_and(|assigned| !assigned.consumed.is_empty());
+        epoch.is_some() && epoch != self.marked_epoch && has_positions
     }
 
-    /// Marks the offsets of the topics that no member subscribes to, and unmarks the others.
+    /// Marks the positions in the topics that no member subscribes to, and unmarks the others.
     pub(super) fn mark_unsubscribed(&mut self, cx: &mut Context<'_>) {
         self.marked_epoch = self.subscription_epoch();
         if self.marked_epoch.is_none() {
@@ -34,7 +39,23 @@ impl Group {
         }
         // Members without any topic are about to leave, or wait for the matches of a pattern.
         let Some(subscribed) = self.subscribed_topics().filter(|it| !it.is_empty()) else { return };
+        self.mark_offsets(&subscribed, cx);
+        self.mark_consumed(&subscribed, cx);
+    }
 
+    fn mark_consumed(&mut self, subscribed: &BTreeSet<Text>, cx: &mut Context<'_>) {
+        let mut has_changed = false;
+        for (name, topic) in self.assigned.iter_mut().flat_map(|assigned| &mut assigned.consumed) {
+            let is_unsubscribed = !subscribed.contains(name);
+            has_changed |= topic.is_unsubscribed != is_unsubscribed;
+            topic.is_unsubscribed = is_unsubscribed;
+        }
+        if has_changed {
+            self.store_consumed(cx);
+        }
+    }
+
+    fn mark_offsets(&mut self, subscribed: &BTreeSet<Text>, cx: &mut Context<'_>) {
         let mut changes = Vec::new();
         for (topic, partitions) in self.offsets.topics() {
             let is_unsubscribed = !subscribed.contains(topic);
@@ -69,10 +90,8 @@ impl Group {
                 .collect();
         };
 
-        // The positions of a share group have no rows here, so only its current members can tell.
-        let subscribed = self.subscribed_topics().unwrap_or_default();
-        let is_left = |topic: &&Text| !subscribed.is_empty() && !subscribed.contains(*topic);
-        let streams = share.consumed.keys().filter(is_left).map(|topic| topic.as_bytes());
+        let marked = share.consumed.iter().filter(|(_, topic)| topic.is_unsubscribed);
+        let streams = marked.map(|(name, _)| name.as_bytes());
         streams.map(|stream| UnsubscribedStream { kind: SHARE_GROUP, group, stream }).collect()
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use model::reached_limits::exceeds;
 
 use super::rows::KIND;
-use crate::commands::{ClientDetails, Event, Queue, Rejection, json};
+use crate::commands::{ClientDetails, Event, Queue, Rejection, Subscription, json};
 
 /// Maximum number of memberships, and of producer registrations, of one connection.
 const REGISTRATIONS_MAX: usize = 4096;
@@ -166,6 +166,12 @@ impl Clients {
             details
         };
         members.map(describe).collect()
+    }
+
+    /// Returns the subscriptions of each member of a group, which are empty if they are unknown.
+    pub(super) fn subscriptions(&self, group: &str) -> impl Iterator<Item = &[Subscription]> {
+        let members = self.members.get(group).into_iter().flat_map(BTreeMap::values);
+        members.map(|member| member.details.as_ref().map_or(&[][..], |it| &it.subscriptions))
     }
 
     /// Describes the producers of the owners whose names start with a prefix.

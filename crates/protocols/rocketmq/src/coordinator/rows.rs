@@ -10,6 +10,7 @@
 //! r [group] 0 [stream] 0 [queue u32] -> empty; no pull has learned of the reset of the offset
 //! s [group] 0 [stream]               -> empty; the group has shared consumers on the stream
 //! t [id u64]                         -> transaction as JSON
+//! u [group] 0 [stream]               -> empty; the group has last run with only other streams
 //! ```
 
 use std::collections::BTreeMap;
@@ -28,9 +29,11 @@ pub(super) const OFFSET: &[u8] = b"o";
 pub(super) const POP: &[u8] = b"p";
 pub(super) const RESET: &[u8] = b"r";
 /// The kinds of rows whose keys start with a group and a stream.
-pub(super) const GROUP_STREAM_KINDS: [&[u8]; 5] = [FORMER, OFFSET, POP, RESET, STREAM];
+pub(super) const GROUP_STREAM_KINDS: [&[u8]; 6] =
+    [FORMER, OFFSET, POP, RESET, STREAM, UNSUBSCRIBED];
 pub(super) const STREAM: &[u8] = b"s";
 pub(super) const TRANSACTION: &[u8] = b"t";
+pub(super) const UNSUBSCRIBED: &[u8] = b"u";
 /// The [`broker_api::GroupInfo::kind`] of all groups.
 pub(super) const KIND: &str = "rocketmq_group";
 /// The memory of a row beyond its key and value, in bytes.

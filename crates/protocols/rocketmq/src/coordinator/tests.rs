@@ -71,7 +71,40 @@ fn memory_is_released_when_connections_with_details_and_frames_end() {
         let conn = ConnId { worker: 0, slot, generation: 0 };
         fixture.0.on_disconnect(fixture.1, conn, &mut Effects::default());
     }
+    fixture.advance(10_000);
     assert_eq!(fixture.0.memory_bytes(), before);
+}
+
+/// Lets the group run with some topics for a time, and then stop. Returns the unsubscribed streams.
+fn run_with(fixture: &mut Fixture, topics: &[&str], ms: u32) -> Vec<String> {
+    let subscribe =
+        |topic: &&str| crate::commands::Subscription::new((*topic).to_owned(), false, "*");
+    let subscriptions = topics.iter().map(subscribe).collect();
+    let details = Some(ClientDetails { subscriptions, ..ClientDetails::default() });
+    fixture.send(0, &Command::Join { client: "a".to_owned(), rebalances: true, details });
+    fixture.advance(ms);
+    fixture.send(0, &Command::Leave { client: "a".to_owned() });
+    fixture.advance(60_000);
+
+    let unsubscribed = fixture.0.unsubscribed_streams().into_iter();
+    unsubscribed.map(|it| String::from_utf8_lossy(it.stream).into_owned()).collect()
+}
+
+#[test]
+fn stream_is_unsubscribed_while_the_last_run_of_its_group_had_only_others() {
+    let mut fixture = Fixture::new();
+    for stream in ["pulled", "rocketmq.retry.g"] {
+        fixture.send(0, &Command::Commit(Queue::new(stream.as_bytes(), 0), 1));
+    }
+    fixture.send(0, &Command::Open { stream: Some("popped".to_owned()) });
+
+    assert!(run_with(&mut fixture, &["new"], 9_000).is_empty(), "the run is too short");
+    assert!(run_with(&mut fixture, &["%RETRY%g"], 10_000).is_empty(), "the topics are unknown");
+    assert_eq!(run_with(&mut fixture, &["new"], 10_000), ["popped", "pulled"]);
+    assert_eq!(run_with(&mut fixture, &["popped"], 10_000), ["pulled"]);
+
+    fixture.send(0, &Command::Commit(Queue::new(b"pulled", 0), 2));
+    assert_eq!(fixture.0.unsubscribed_streams(), []);
 }
 
 #[test]
@@ -210,6 +243,7 @@ fn deleted_group_leaves_no_state() {
 fn deleted_stream_leaves_no_state() {
     let mut fixture = Fixture::new();
     fixture.send(0, &join("a"));
+    fixture.advance(10_000);
     fixture.send(0, &Command::Poll);
     let before = fixture.0.memory_bytes();
     for command in uses_of_a_stream().iter().chain(&[begin(1), Command::Poll]) {

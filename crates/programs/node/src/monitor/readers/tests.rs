@@ -277,17 +277,34 @@ fn problems_of_a_group_name_their_topic() {
 }
 
 #[test]
-fn group_has_no_problem_in_a_topic_that_it_has_left() {
-    let fixture = Fixture::with_stream(max_records(10));
-    fixture.declare(stream("invoices", "invoices", Retention::default()));
-    fixture.commit(READER, STREAM, 0);
-    let _member = fixture.join_group("invoices");
-    testkit::advance(Duration::from_secs(11));
+fn stopped_group_of_each_kind_has_problems_only_in_the_topics_that_it_has_read_last() {
+    type Join = fn(&Fixture, &str) -> testkit::Connection;
 
-    fixture.publish(STREAM, 20);
-    assert_eq!(fixture.causes_after(Duration::ZERO), []);
-    // The member has timed out meanwhile.
-    assert_eq!(fixture.causes_after(30 * HOUR), []);
+    let kinds: [(_, Join); 3] = [
+        (ConsumerKind::Group, Fixture::join_group),
+        (ConsumerKind::ShareGroup, Fixture::join_share_group),
+        (ConsumerKind::RocketmqGroup, Fixture::join_rocketmq_group),
+    ];
+    for (kind, join) in kinds {
+        let run_and_stop = |fixture: Fixture, topic| {
+            let member = join(&fixture, topic);
+            testkit::advance(Duration::from_secs(11));
+            drop(member);
+            // The session of a Kafka member must time out.
+            testkit::advance(Duration::from_secs(60));
+            fixture.crash_and_restart()
+        };
+        let mut fixture = Fixture::with_stream(max_records(10));
+        fixture.declare(stream("invoices", "invoices", Retention::default()));
+        fixture.add_stopped_reader(kind);
+
+        fixture = run_and_stop(fixture, "invoices");
+        fixture.publish(STREAM, 8);
+        assert_eq!(fixture.causes_after(30 * HOUR), [], "{kind:?}");
+
+        fixture = run_and_stop(fixture, STREAM);
+        assert_eq!(fixture.causes_after(Duration::ZERO), [removal("count")], "{kind:?}");
+    }
 }
 
 #[test]

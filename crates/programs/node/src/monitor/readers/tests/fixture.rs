@@ -274,8 +274,36 @@ impl Fixture {
         self.call_kafka(&[header, kafka_text(READER), member, subscription].concat())
     }
 
+    /// Lets a member of the share group [`READER`] subscribe to a topic (KIP-932).
+    pub(super) fn join_share_group(&self, topic: &str) -> Connection {
+        let header = vec![0, 76, 0, 1, 0, 0, 0, 1, 0, 0, 0];
+        // The epoch is 0, and the member has no rack.
+        let member = [kafka_text("member"), vec![0, 0, 0, 0, 0]].concat();
+        let subscription = [vec![2], kafka_text(topic), vec![0]].concat();
+        self.call_kafka(&[header, kafka_text(READER), member, subscription].concat())
+    }
+
+    /// Lets a member of the RocketMQ group [`READER`] subscribe to a topic, with a heartbeat.
+    pub(super) fn join_rocketmq_group(&self, topic: &str) -> Connection {
+        let header =
+            json!({ "code": 34, "flag": 0, "opaque": 1, "language": "JAVA", "version": 0 });
+        let subscription = json!({ "topic": topic, "subString": "*" });
+        let group = json!({ "groupName": READER, "subscriptionDataSet": [subscription] });
+        let body = json!({ "clientID": "member", "consumerDataSet": [group] });
+
+        let header = header.to_string();
+        let header_length = (header.len() as u32).to_be_bytes();
+        let frame = [&header_length[..], header.as_bytes(), body.to_string().as_bytes()].concat();
+        self.send_frame("rocketmq_remoting", &frame)
+    }
+
     fn call_kafka(&self, request: &[u8]) -> Connection {
-        let client = self.server.connect("kafka");
+        self.send_frame("kafka", request)
+    }
+
+    /// Sends a request behind its length on a new connection, and waits for the response.
+    fn send_frame(&self, protocol: &str, request: &[u8]) -> Connection {
+        let client = self.server.connect(protocol);
         client.send([&(request.len() as u32).to_be_bytes()[..], request].concat());
         client.receive(|response| (!response.is_empty()).then_some(()));
         client
