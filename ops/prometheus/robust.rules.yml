@@ -385,7 +385,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The standby site is more than 30 seconds behind"
+          summary: "The standby site is more than 30 seconds behind, or has a faulty node"
           runbook_url: docs/guides/monitor/runbook.md#robuststandbylag
       - alert: RobustSlowNode
         expr: robust_alarm{alarm="slow_node"} == 1

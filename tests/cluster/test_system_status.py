@@ -110,6 +110,46 @@ def test_primary_shows_the_state_and_the_faults_of_its_standby(sites, ctl):
     assert result == "problem" and text.startswith(f"interrupted; {primary.settings['other_site'][0]}: ")
 
 
+@pytest.mark.slow
+def test_alarm_and_health_of_the_standby_name_the_same_cause(sites):
+    primary, standby = sites.nodes
+
+    def expect(cause):
+        def causes():
+            alarms = Api(primary).all("alarms?raised=true&match=standby_lag")
+            health = Api(primary).get("cluster?details=true")["standby"]["health"]
+            return [one.get("cause", {}).get("type") for one in (health, *alarms)]
+
+        wait_until(lambda: causes() == ([cause] * 2 if cause else [None]), f"the cause is {cause}", 60, 0.5)
+
+    directory = standby.data / "shards/standby"
+    lost = directory.rename(standby.data / "lost")
+    expect("standby_disk_failed")
+    standby.kill()
+    lost.rename(directory)
+    expect("standby_silent")
+
+    standby.secret = "another secret, which is also long enough"
+    standby.start()
+    expect("denied")
+    standby.kill()
+    standby.secret = SECRET
+    standby.start()
+    expect(None)
+    assert len(Api(primary).all("alarms?match=standby_lag")) == 1
+
+
+@pytest.mark.slow
+def test_standby_that_loses_one_of_three_nodes_is_degraded(tmp_path):
+    with contextlib.closing(Sites(tmp_path, (1, 3), settings={"election_timeout": "2s"})) as sites:
+        primary, lost, *_ = sites.start().nodes
+        lost.kill()
+        (alarm,) = wait_until(lambda: Api(primary).all("alarms?match=standby_lag"), "the alarm is raised", 60, 0.5)
+        health = Api(primary).get("cluster?details=true")["standby"]["health"]
+        assert alarm["cause"]["type"] == health["cause"]["type"] == "standby_node_failed"
+        assert health["state"] == "degraded"
+
+
 def test_settings_of_the_standby_are_compared(sites, ctl):
     primary, standby = sites.nodes
     assert found(doctor(ctl(primary)), "settings") == [("ok", "equal on a1, b1 (standby)")]

@@ -103,8 +103,14 @@ impl Dialer {
 
         self.runtime.within(self.timeout, dialing).await.map_err(|error| {
             let is_tls = error.get_ref().is_some_and(|inner| inner.is::<rustls::Error>());
-            let advice = if is_tls { "; check that both nodes have the same secret" } else { "" };
-            io::Error::new(error.kind(), format!("failed to connect to {address}: {error}{advice}"))
+            let (kind, advice) = match is_tls {
+                true => (
+                    io::ErrorKind::PermissionDenied,
+                    "; check that both nodes have the same secret",
+                ),
+                false => (error.kind(), ""),
+            };
+            io::Error::new(kind, format!("failed to connect to {address}: {error}{advice}"))
         })
     }
 }
@@ -163,7 +169,8 @@ impl OtherClusterDialer {
     ///
     /// # Errors
     ///
-    /// Fails if the node does not accept the connection in time.
+    /// Fails if the node does not accept the connection in time. The kind is `PermissionDenied` if it
+    /// has another secret.
     pub async fn connect(&self, address: &str) -> io::Result<Connection> {
         let peer = self.0.dial(address, Service::Handler(Purpose::OtherCluster, 0)).await?;
         Ok(peer.into_stream()?.into_frames())

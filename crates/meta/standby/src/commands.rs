@@ -30,10 +30,16 @@ pub enum State {
 pub struct Status {
     /// The address of each node, and its status or the reason why it has none.
     pub nodes: Vec<(String, Result<NodeStatus, String>)>,
+    /// The first of these reasons that is a refusal of the cluster secret.
+    pub denial: Option<String>,
 }
 
 impl Status {
-    fn new(addresses: &[String], descriptions: Vec<io::Result<Description>>) -> Self {
+    pub(crate) fn new(addresses: &[String], descriptions: Vec<io::Result<Description>>) -> Self {
+        let mut errors = descriptions.iter().filter_map(|answer| answer.as_ref().err());
+        let denial = errors.find(|error| error.kind() == io::ErrorKind::PermissionDenied);
+        let denial = denial.map(ToString::to_string);
+
         let mut names = BTreeSet::new();
         let status_of = |description: io::Result<Description>| {
             let Description { name, role, .. } = description.map_err(|error| error.to_string())?;
@@ -50,6 +56,7 @@ impl Status {
         };
         Self {
             nodes: addresses.iter().cloned().zip(descriptions.into_iter().map(status_of)).collect(),
+            denial,
         }
     }
 

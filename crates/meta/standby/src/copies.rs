@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use storage::replica::ReplicaHealth;
 use tokio::sync::Mutex;
 
+use crate::frame_file::FrameFile;
 use crate::message::Point;
 use crate::options::StandbyOptions;
 use crate::shard_copy::ShardCopy;
@@ -16,6 +18,9 @@ use crate::transfer::TransferProgress;
 
 /// The time for which the entries of a point share the link with the transfers of records.
 const SHARED_LINK_TIME: Duration = Duration::from_secs(1);
+
+/// The file whose write shows that the disk works.
+const PROBE_FILE: &str = "probe";
 
 pub(crate) struct Copies {
     options: Arc<StandbyOptions>,
@@ -36,7 +41,7 @@ pub(crate) struct Shortfall {
 }
 
 fn in_shard(shard: u16) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::other(format!("shard {shard}: {error}"))
+    move |error| io::Error::new(error.kind(), format!("shard {shard}: {error}"))
 }
 
 impl Copies {
@@ -132,6 +137,30 @@ impl Copies {
             }
         }
         Ok(())
+    }
+
+    /// Returns the error of the disk, if that is full or broken. `failure` has ended a round.
+    pub(crate) fn disk_fault(&self, failure: &io::Error) -> Option<String> {
+        // A small write can still succeed on such a disk.
+        if matches!(failure.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) {
+            return Some(failure.to_string());
+        }
+
+        let of_replica = self.shards.iter().find_map(|(shard, copy)| match copy.health() {
+            ReplicaHealth::Good => None,
+            ReplicaHealth::Full => Some(format!("shard {shard}: the disk is full")),
+            ReplicaHealth::Failed(reason) => Some(format!("shard {shard}: {reason}")),
+        });
+        // The failure itself does not tell the disk from the network.
+        of_replica.or_else(|| self.probe_disk().err().map(|error| error.to_string()))
+    }
+
+    fn probe_disk(&self) -> io::Result<()> {
+        let files = &*self.options.files;
+        let mut file = FrameFile::create(files, PROBE_FILE)?;
+        file.write(&[0])?;
+        file.sync()?;
+        files.remove(PROBE_FILE)
     }
 
     pub(crate) fn shortfall(&self) -> Shortfall {

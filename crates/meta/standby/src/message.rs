@@ -130,6 +130,8 @@ pub struct NodeStatus {
     pub remaining_bytes: u64,
     /// The reason why the last round, a transfer or the check of the settings has failed.
     pub fault: Option<String>,
+    /// The error of the node's own disk, if the last round has failed and that disk is full or broken.
+    pub disk_fault: Option<String>,
     /// `true` if the node asks for votes, is about to, or has used them.
     pub(crate) is_promoting: bool,
     /// Present once the node has decided to found the new cluster.

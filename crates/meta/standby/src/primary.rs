@@ -15,14 +15,15 @@ use futures_util::future::try_join_all;
 use model::budget::MemoryBudget;
 use storage::compression::block::Backoff;
 use storage::replica::{EntryId, RecordsRequest, Replica, ReplicaState};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, oneshot, watch};
 use wire::Wire;
 
+use crate::commands::Status;
 use crate::message::{
     ClusterInfo, Description, Marked, Point, Promotion, PullReply, Report, Request, Role,
     compress_entry, encode_entry, refuse,
 };
-use crate::peer::{Network, Peer, describe_all, within};
+use crate::peer::{Network, Peer, describe_each, within};
 use crate::reports::Reports;
 use crate::send_slots::SendSlots;
 
@@ -104,6 +105,8 @@ pub struct Primary {
     reports: std::sync::Mutex<Reports>,
     /// The time of the point that a majority of the standby nodes has, on the clock of this node.
     complete_until_ms: AtomicI64,
+    /// The answers to the last [`Self::stop_if_replaced`].
+    standby_status: watch::Sender<Option<Arc<Status>>>,
     send_slots: SendSlots,
 }
 
@@ -127,6 +130,7 @@ impl Primary {
             marking: Mutex::default(),
             marks: AtomicU64::default(),
             reports: std::sync::Mutex::default(),
+            standby_status: watch::Sender::default(),
             send_slots: SendSlots::new(budget),
         }
     }
@@ -142,10 +146,9 @@ impl Primary {
         self.reports().count_behind(self.network.unix_ms() - lag_ms)
     }
 
-    /// Returns `true` if no standby node has reported to this leader within some time.
-    pub fn is_standby_silent(&self, time: Duration) -> bool {
-        let time_ms = i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-        self.reports().last_report_ms.is_none_or(|ms| self.network.unix_ms() - ms >= time_ms)
+    /// Returns the status of the standby as of the last [`Self::stop_if_replaced`].
+    pub fn standby_status(&self) -> Option<Arc<Status>> {
+        self.standby_status.borrow().clone()
     }
 
     /// Returns the lag of the standby, if this node leads shard 0. It must be called regularly, because
@@ -161,16 +164,18 @@ impl Primary {
         Some(Duration::from_millis(lag_ms.try_into().unwrap_or(0)))
     }
 
-    /// Stops this node if a node of the other cluster says that it has replaced this cluster.
+    /// Asks the nodes of the other cluster for their status, and stops this node if one says that it
+    /// has replaced this cluster.
     pub async fn stop_if_replaced(&self, other_site: &[String]) {
         let Some(id) = self.node.cluster_id() else { return };
-        let nodes = describe_all(&self.network, other_site, 0, 0).await.unwrap_or_default();
-        let mut promotions = nodes.iter().filter_map(|(node, _)| node.role.promotion());
+        let nodes = describe_each(&self.network, other_site).await;
+        let mut promotions = nodes.iter().flatten().filter_map(|node| node.role.promotion());
         if promotions.any(|promotion| promotion.cluster().id == id)
             && let Err(error) = self.node.stop()
         {
             tracing::error!(%error, "failed to store that the other site has replaced this one");
         }
+        self.standby_status.send_replace(Some(Arc::new(Status::new(other_site, nodes))));
     }
 
     /// Answers the requests of a connection until it ends.

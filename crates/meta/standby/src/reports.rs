@@ -17,8 +17,6 @@ pub(crate) struct Reports {
     nodes: VecDeque<Progress>,
     /// The size of the standby cluster according to the last report.
     node_count: usize,
-    /// The time of that report, on the clock of this node.
-    pub(crate) last_report_ms: Option<i64>,
 }
 
 impl Reports {
@@ -29,7 +27,6 @@ impl Reports {
         let complete_until_ms = lag_ms.map(|lag_ms| now_ms.saturating_sub(lag_ms)).or(previous_ms);
 
         self.node_count = node_count.into();
-        self.last_report_ms = Some(now_ms);
         self.nodes.push_front(Progress { name, stored, complete_until_ms });
         self.nodes.truncate(self.node_count);
     }

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use consensus::call;
 use futures_util::FutureExt;
-use storage::replica::{Completeness, EntryId, Replica};
+use storage::replica::{Completeness, EntryId, Replica, ReplicaHealth};
 use storage_journal::vfs::Vfs;
 use tokio::sync::{Mutex, oneshot, watch};
 
@@ -106,6 +106,10 @@ impl ShardCopy {
     /// Returns `true` if the replica has all records of the entries that it has applied.
     pub(crate) fn is_complete(&self) -> bool {
         self.replica.completeness() == Completeness::Complete
+    }
+
+    pub(crate) fn health(&self) -> ReplicaHealth {
+        self.replica.health()
     }
 
     fn staged_name(&self) -> String {

@@ -62,6 +62,8 @@ struct Progress {
     /// The records that were missing after the last round.
     shortfall: Shortfall,
     round_fault: Option<String>,
+    /// See [`NodeStatus::disk_fault`].
+    disk_fault: Option<String>,
     settings_fault: Option<String>,
 }
 
@@ -157,6 +159,7 @@ impl Standby {
             is_incomplete,
             remaining_bytes,
             fault: progress.settings_fault.or(progress.round_fault),
+            disk_fault: progress.disk_fault,
             is_promoting: progress.is_candidate || promotion.is_some(),
             promotion,
         }
@@ -240,7 +243,12 @@ impl Standby {
             }
             let result = self.round(&mut follower).await;
             let shortfall = follower.copies.shortfall();
-            self.progress.send_modify(|progress| progress.shortfall = shortfall);
+            let failure = result.as_ref().err();
+            let disk_fault = failure.and_then(|failure| follower.copies.disk_fault(failure));
+            self.progress.send_modify(|progress| {
+                progress.shortfall = shortfall;
+                progress.disk_fault = disk_fault;
+            });
             self.record_round(result);
 
             // A promotion can take the lock between two rounds.

@@ -11,6 +11,7 @@
 
 mod former_copy;
 mod primary;
+mod problem;
 mod standby_node;
 
 use std::collections::BTreeMap;
@@ -18,9 +19,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use admin_api::{
-    Cause, ClusterStandby, ClusterStandbyNode, Health, ObjectRef, Problem, StandbyState,
-};
+use admin_api::{ClusterStandby, ClusterStandbyNode, Health, StandbyState};
 use cluster::{Node, OtherClusterDialer};
 use config::Config;
 use standby::{BoxFuture, Connection, Inspection, Network};
@@ -28,9 +27,10 @@ use storage::Engine;
 use tokio::runtime::{Builder, Runtime};
 
 use super::settings::NodeSettings;
-use super::shards::STANDBY_LAG_MAX;
+use crate::monitor::Alarms;
 
 pub use self::primary::RunningPrimary;
+pub use self::problem::report_problem;
 pub use self::standby_node::{RunningStandby, initialize, is_standby};
 pub use standby::{NodeStatus, State, Status};
 
@@ -107,6 +107,7 @@ pub fn status(config: &Config) -> io::Result<Status> {
 }
 
 /// Asks the standby nodes at these addresses for their state, and for their settings by name.
+/// `alarms` knows since when a problem has existed.
 ///
 /// # Errors
 ///
@@ -114,6 +115,7 @@ pub fn status(config: &Config) -> io::Result<Status> {
 pub async fn inspect_standby(
     config: &Config,
     addresses: &[String],
+    alarms: &Alarms,
 ) -> io::Result<(ClusterStandby, BTreeMap<String, NodeSettings>)> {
     let network = network(config)?;
     let Inspection { status, settings } =
@@ -123,13 +125,15 @@ pub async fn inspect_standby(
     for (name, encoded) in settings {
         settings_by_name.insert(name, serde_json::from_slice(&encoded)?);
     }
-    Ok((describe_standby(&status), settings_by_name))
+    Ok((describe_standby(&status, alarms), settings_by_name))
 }
 
-fn describe_standby(status: &Status) -> ClusterStandby {
+fn lag_ms(node: &NodeStatus) -> Option<u64> {
     // A clock that was set back makes the lag negative.
-    let lag_ms = |node: &NodeStatus| Some(u64::try_from(node.lag_ms()?).unwrap_or(0));
+    Some(u64::try_from(node.lag_ms()?).unwrap_or(0))
+}
 
+fn describe_standby(status: &Status, alarms: &Alarms) -> ClusterStandby {
     let mut nodes = Vec::new();
     for (address, answer) in &status.nodes {
         let node = answer.as_ref().ok();
@@ -152,30 +156,14 @@ fn describe_standby(status: &Status) -> ClusterStandby {
         State::Promoting => StandbyState::Promoting,
     };
     let lag_ms = status.majority_copy().and_then(lag_ms);
-    ClusterStandby { state, health: standby_health(state, lag_ms, &nodes), lag_ms, nodes }
-}
-
-/// Derives the health of the standby from the answers of its nodes.
-fn standby_health(
-    state: StandbyState,
-    lag_ms: Option<u64>,
-    nodes: &[ClusterStandbyNode],
-) -> Health {
-    let fault = nodes.iter().find_map(|node| {
-        Some(format!("{}: {}", node.name.as_ref().unwrap_or(&node.address), node.fault.as_ref()?))
-    });
-    let is_current = lag_ms.is_some_and(|ms| u128::from(ms) < STANDBY_LAG_MAX.as_millis());
-    let cause = match fault {
-        _ if nodes.iter().all(|node| node.name.is_none()) => Cause::StandbySilent,
-        Some(error) => Cause::Failed { error },
-        None if state == StandbyState::Promoting => return Health::paused(),
-        None if is_current => return Health::default(),
-        None => Cause::StandbyBehind { lag_ms },
+    let health = match state {
+        StandbyState::Promoting => Health::paused(),
+        StandbyState::Copying | StandbyState::Following | StandbyState::Interrupted => {
+            let lag = Duration::from_millis(lag_ms.unwrap_or(0));
+            Health::worst(&problem::find(status, lag, alarms))
+        }
     };
-
-    // The problem has begun when the copy has stopped advancing.
-    let since_ms = service::now_ms().saturating_sub_unsigned(lag_ms.unwrap_or(0));
-    Health::of(&Problem { object: ObjectRef::standby(), cause, since_ms })
+    ClusterStandby { state, health, lag_ms, nodes }
 }
 
 /// Promotes the standby cluster that a configuration belongs to, and returns the last status of the

@@ -12,7 +12,7 @@ use storage::Engine;
 
 use crate::registry::object_storage::{self, ObjectStorage};
 
-/// The lag of a standby cluster that raises its alarm.
+/// The lag of a standby cluster that is a problem.
 pub(super) const STANDBY_LAG_MAX: Duration = Duration::from_secs(30);
 
 /// The shard connections and the kernels of this node, by shard. Both include shard 0.
@@ -109,9 +109,9 @@ impl Shards {
         self.primary.get().map_or(0, |primary| primary.count_behind(STANDBY_LAG_MAX))
     }
 
-    /// Returns the problems of the standby cluster, and of the relays and the moves of the open kernels.
+    /// Returns the problems of the relays and the moves of the open kernels.
     pub fn find_problems(&self) -> Vec<(ObjectRef, Cause)> {
-        let mut found = Vec::from_iter(self.standby_cause().map(|it| (ObjectRef::standby(), it)));
+        let mut found = Vec::new();
         for (shard, tenants) in self.kernels() {
             if let partitions @ 1.. = tenants.stalled_relays() {
                 found.push((ObjectRef::shard(shard), Cause::RelayStalled { partitions }));
@@ -121,15 +121,6 @@ impl Shards {
             }
         }
         found
-    }
-
-    fn standby_cause(&self) -> Option<Cause> {
-        let lag = self.standby_lag().filter(|lag| *lag >= STANDBY_LAG_MAX)?;
-        // The last report is up to a few seconds newer than the copy that it describes.
-        if self.primary.get()?.is_standby_silent(STANDBY_LAG_MAX / 2) {
-            return Some(Cause::StandbySilent);
-        }
-        Some(Cause::StandbyBehind { lag_ms: Some(lag.as_millis() as u64) })
     }
 }
 

@@ -35,8 +35,10 @@ pub(super) const LISTED_IN_HISTORY: usize = 10;
 pub enum Source {
     /// The disk, the memory and the other resources of this node, and its last stop.
     Node,
-    /// The nodes, shards and replicas of the cluster, and its standby.
+    /// The nodes, shards and replicas of the cluster.
     Cluster,
+    /// The standby cluster.
+    Standby,
     /// The schedule of the backups.
     Backups,
     /// Rules, sites, mirrors and agents.

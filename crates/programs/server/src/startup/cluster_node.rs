@@ -587,6 +587,9 @@ impl<'a, C: Send + 'static> Follower<'a, C> {
             found.push((monitor.node(), Cause::WritesDiscarded { entries }));
         }
         monitor.alarms.observe(read_clocks().unix_ms, Source::Cluster, found);
+        if let Some(primary) = self.front.shards.primary.get() {
+            node::cluster::disaster_recovery::report_problem(primary, &monitor.alarms);
+        }
     }
 
     /// Starts to accept clients, also over QUIC, once the leader has announced that the definitions

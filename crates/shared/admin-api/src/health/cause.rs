@@ -311,8 +311,22 @@ pub enum Cause {
         /// Its age in milliseconds; `null` until the first copy is complete.
         lag_ms: Option<u64>,
     },
-    /// No node of the standby cluster has contacted this cluster recently.
+    /// No node of the standby cluster answers.
     StandbySilent,
+    /// The disk of a node of the standby cluster is full or broken.
+    StandbyDiskFailed {
+        /// The name of the node.
+        node: String,
+        /// The error of its disk.
+        error: String,
+    },
+    /// A node of the standby cluster is down or has a fault, but a majority has a recent copy.
+    StandbyNodeFailed {
+        /// The name or the address of the node.
+        node: String,
+        /// The fault, or the error of the connection.
+        error: String,
+    },
 
     /// A cause that only a later version of the server has.
     #[serde(other)]
@@ -356,6 +370,8 @@ impl Cause {
         | Self::Denied { error }
         | Self::Failed { error }
         | Self::RecordsRefused { error }
+        | Self::StandbyDiskFailed { error, .. }
+        | Self::StandbyNodeFailed { error, .. }
         | Self::BackupFailed { error } = self
         {
             (error, ERROR_BYTES_MAX)

@@ -71,6 +71,8 @@ impl Problem {
             | Cause::RelayStalled { .. }
             | Cause::StandbyBehind { .. }
             | Cause::StandbySilent
+            | Cause::StandbyDiskFailed { .. }
+            | Cause::StandbyNodeFailed { .. }
             | Cause::Unknown => {}
         }
     }

@@ -13,6 +13,8 @@ const DENIAL_MS: u64 = 10_000;
 const RETRIES_MS: u64 = 60_000;
 /// The same for a site. The hub notices a restart of the site as a disconnection, not as an error.
 const SITE_RETRIES_MS: u64 = 30_000;
+/// The same for the standby cluster, whose causes can follow each other during one outage.
+const STANDBY_MS: u64 = 30_000;
 /// The age of a site's oldest waiting record that raises an alarm, as for a reader.
 const UNSENT_MS: u64 = 26 * 3_600_000;
 
@@ -107,8 +109,12 @@ impl Problem {
             Cause::ReplicaBehind { .. } => (AlarmKind::ReplicaLag, Degraded),
             Cause::RelayStalled { .. } => (AlarmKind::RelayBacklog, Degraded),
             Cause::MoveStalled { .. } => (AlarmKind::MoveStalled, Degraded),
-            Cause::StandbyBehind { .. } => (AlarmKind::StandbyLag, Degraded),
-            Cause::StandbySilent => (AlarmKind::StandbyLag, Failing),
+            Cause::StandbyBehind { .. } | Cause::StandbyNodeFailed { .. } => {
+                (AlarmKind::StandbyLag, Degraded)
+            }
+            Cause::StandbySilent | Cause::StandbyDiskFailed { .. } => {
+                (AlarmKind::StandbyLag, Failing)
+            }
         }
     }
 
@@ -128,6 +134,7 @@ impl Problem {
         );
         match self.cause {
             _ if is_of_cluster => Some(FAILOVER_MS),
+            _ if self.object.kind == ObjectKind::Standby => Some(STANDBY_MS),
             Cause::Disconnected { tolerated_ms } => tolerated_ms,
             Cause::SiteRuleFailing { .. } | Cause::DeadLetters { is_frequent: false, .. } => None,
             Cause::SyncBehind => Some(UNSENT_MS),
@@ -212,6 +219,8 @@ impl Problem {
             | Cause::RelayStalled { .. }
             | Cause::StandbyBehind { .. }
             | Cause::StandbySilent
+            | Cause::StandbyDiskFailed { .. }
+            | Cause::StandbyNodeFailed { .. }
             | Cause::Unknown => "",
         };
         (self.cause.name(), detail)

@@ -115,6 +115,14 @@ fn of_shards() -> Vec<(ObjectRef, Value)> {
         (ObjectRef::shard(1), json!({"type": "move_stalled", "reason": reason})),
         (ObjectRef::standby(), json!({"type": "standby_behind", "lag_ms": 300_000})),
         (ObjectRef::standby(), json!({"type": "standby_silent"})),
+        (
+            ObjectRef::standby(),
+            json!({"type": "standby_disk_failed", "node": "w1", "error": "Input/output error"}),
+        ),
+        (
+            ObjectRef::standby(),
+            json!({"type": "standby_node_failed", "node": "w3:7000", "error": "connection refused"}),
+        ),
     ]
 }
 

@@ -328,8 +328,13 @@ impl Problem {
                 duration(*lag_ms)
             ),
             Cause::StandbySilent => {
-                "has stopped copying from this cluster, so a takeover would lose the newest messages"
-                    .into()
+                "does not answer, so a takeover would probably lose the newest messages".into()
+            }
+            Cause::StandbyDiskFailed { node, error } => format!(
+                "cannot store its copy on the node {node}, whose disk is full or broken: {error}"
+            ),
+            Cause::StandbyNodeFailed { node, error } => {
+                format!("has a recent copy, but its node {node} does not work: {error}")
             }
             Cause::Unknown => "has a problem that only a later version can describe".into(),
         }
@@ -366,6 +371,9 @@ impl Problem {
 
             Cause::Unreachable { .. } => {
                 "Start the other system, or correct the address or the network."
+            }
+            Cause::Denied { .. } if kind == ObjectKind::Standby => {
+                "Give the nodes of both clusters the same cluster.secret."
             }
             Cause::Denied { .. } => "Correct the credentials, or grant the missing permission.",
             Cause::Failed { .. } if kind == ObjectKind::Replica => {
@@ -492,8 +500,13 @@ impl Problem {
                 "Check the standby nodes, and the bandwidth between the clusters."
             }
             Cause::StandbySilent => {
-                "Look for a fault of the standby nodes, such as a failed disk, on the Cluster page. If \
-                 they do not answer, start them, and check their network and their cluster secret."
+                "Start the standby nodes, and check the network between the clusters."
+            }
+            Cause::StandbyDiskFailed { .. } => {
+                "Free space on that disk, or repair or replace it. Then restart that node."
+            }
+            Cause::StandbyNodeFailed { .. } => {
+                "Start or repair that node before another one of the standby cluster fails."
             }
         }
     }

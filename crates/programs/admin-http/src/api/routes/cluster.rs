@@ -98,7 +98,9 @@ async fn add_details(
     let addresses = lists.max_by_key(|list| list.len()).filter(|list| !list.is_empty());
     let mut standby_nodes = BTreeMap::new();
     if let Some(addresses) = addresses {
-        let inspection = inspect_standby(front.services.config.at_startup(), addresses).await;
+        let alarms = &front.services.monitor.alarms;
+        let inspection =
+            inspect_standby(front.services.config.at_startup(), addresses, alarms).await;
         let (standby, answers) = inspection.map_err(|error| {
             HttpError::new(Code::Internal, format!("failed to ask the standby: {error}"))
         })?;
