@@ -128,7 +128,7 @@ pub(crate) fn receive(status: &ServerStatus, report: NodeReport) -> Option<Repor
     let knows_all_nodes = !status.is_cluster_node() || collector.opened_at.elapsed() > NODE_TIMEOUT;
 
     let stored = collector.suppressions.as_ref().map(|store| store.current());
-    let suppressions = services.monitor.alarms.suppressions().unwrap_or_default();
+    let suppressions = services.monitor.alarms.suppressions();
     let changed = stored.filter(|stored| Some(stored.version) != report.suppressions_version);
     let node = report.node.clone();
 
@@ -136,7 +136,10 @@ pub(crate) fn receive(status: &ServerStatus, report: NodeReport) -> Option<Repor
         if knows_all_nodes {
             log.note_absent_nodes(now_ms(), |node| !reported_at.contains_key(node));
         }
-        log.apply(now_ms(), report, &suppressions);
+        if let Some(known) = &suppressions {
+            log.raise_unsilenced(now_ms(), known);
+        }
+        log.apply(now_ms(), report, &suppressions.unwrap_or_default());
     });
     collector.forget_replaced_tenants(&services.tenants);
 

@@ -32,6 +32,8 @@ const ENTRIES_MAX: usize = 2_000;
 const UPDATE_INTERVAL_MS: i64 = 30_000;
 /// The time within which all nodes report the end of one loss of the quorum.
 const SAME_END_MS: i64 = 10_000;
+/// The time within which a silence that one node has applied reaches all others.
+const SILENCE_ARRIVAL_MS: i64 = 10_000;
 
 /// The approximate memory of one object of an alarm in bytes.
 const OBJECT_BYTES: usize = 512;
@@ -392,6 +394,33 @@ impl AlarmLog {
         true
     }
 
+    /// Raises the alarm for a crash or a loss of a node again if its silence has ended. The node would
+    /// do that itself, unless it has restarted meanwhile.
+    pub fn raise_unsilenced(&mut self, now_ms: i64, suppressions: &Suppressions) {
+        let is_unsilenced = |alarm: &&Alarm| {
+            alarm.end == Some(AlarmEnd::Silenced)
+                && alarm.can_acknowledge
+                && is_about_node(alarm)
+                && alarm.cleared_ms.is_some_and(|ms| now_ms - ms >= SILENCE_ARRIVAL_MS)
+                && alarm.problems().all(|it| suppressions.reason_for(it, now_ms).is_none())
+        };
+        let is_latest = |alarm: &&Alarm| {
+            !self.alarms().any(|other| other.number > alarm.number && other.shares_object(alarm))
+        };
+
+        let ended: Vec<_> =
+            self.alarms().filter(is_unsilenced).filter(is_latest).cloned().collect();
+        for alarm in ended {
+            let number = self.next_number();
+            let raised = Alarm { number, raised_ms: now_ms, cleared_ms: None, end: None, ..alarm };
+            self.add(now_ms, Transition::Raised, raised);
+        }
+    }
+
+    fn next_number(&self) -> u64 {
+        self.alarms.keys().next_back().map_or(1, |last| last + 1)
+    }
+
     fn apply_marks(&mut self, now_ms: i64, marks: Vec<HistoryMark>) {
         // A node keeps reporting a mark after it has become too old for the log.
         let new: Vec<_> = marks.into_iter().filter(|mark| !self.marks.contains(mark)).collect();
@@ -486,7 +515,7 @@ impl AlarmLog {
             if self.is_known_quorum_loss(now_ms, &alarm) {
                 return None;
             }
-            let number = self.alarms.keys().next_back().map_or(1, |last| last + 1);
+            let number = self.next_number();
             alarm.number = number;
             let raised = Alarm { cleared_ms: None, end: None, ..alarm.clone() };
             self.add(now_ms, Transition::Raised, raised);

@@ -304,6 +304,28 @@ fn crash_outlasts_a_restart_until_it_is_acknowledged_or_a_day_old() {
 }
 
 #[test]
+fn crash_is_raised_again_after_its_silence_although_its_node_has_restarted() {
+    let mut suppressions = Suppressions::default();
+    suppressions.tenants.entry(String::new()).or_default().add_silence(admin_api::Silence {
+        id: 0,
+        object: ObjectRef::node("a"),
+        kind: None,
+        until_ms: Some(60_000),
+        user: String::new(),
+        created_ms: 2,
+    });
+
+    let mut log = AlarmLog::default();
+    apply(&mut log, 1, report_of("a", &["unclean_stop"], 1));
+    let day_ms = EVENT_DURATION_MS + 1;
+    for (ms, active) in [(2, 0), (59_000, 0), (60_000, 1), (90_000, 1), (day_ms, 0)] {
+        log.raise_unsilenced(ms, &suppressions);
+        log.apply(ms, report_of("a", &[], ms), &suppressions);
+        assert_eq!(log.active().count(), active, "at {ms}");
+    }
+}
+
+#[test]
 fn second_crash_is_published_while_the_alarm_of_the_first_is_active() {
     let mut log = AlarmLog::default();
     for ms in [1, 1, 9, 9] {
