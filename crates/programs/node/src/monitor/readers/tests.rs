@@ -336,6 +336,20 @@ fn queue_is_warned_before_its_length_limit_and_counts_what_it_drops() {
 }
 
 #[test]
+fn count_of_drops_that_has_doubled_survives_a_crash_right_afterwards() {
+    let fixture = Fixture::new();
+    fixture.add_queue(READER, STREAM, QueueOptions { max_messages: Some(8), ..<_>::default() });
+    // The first drop is stored at once, and no regular write is due for the next seven.
+    for count in [9, 7] {
+        fixture.publish(STREAM, count);
+        fixture.check();
+        testkit::advance(Duration::from_secs(2));
+    }
+
+    assert_eq!(fixture.crash_and_restart().losses_after(Duration::ZERO), [8]);
+}
+
+#[test]
 fn queue_is_warned_before_its_ttl_and_counts_what_expires() {
     let fixture = Fixture::new();
     let options = QueueOptions { message_ttl_ms: Some(4 * 3_600_000), ..<_>::default() };
