@@ -77,6 +77,23 @@ def test_alarms_of_all_nodes_reach_a_webhook_and_survive_a_failover(tmp_path):
 
 
 @pytest.mark.slow
+def test_isolated_leader_tells_the_chat_nothing_that_its_successor_would_not_resolve(tmp_path):
+    options = {"settings": {"election_timeout": "2s"}}
+    with Receiver() as hook, contextlib.closing(Cluster(tmp_path, more=hook.alarm_sink(), **options)) as cluster:
+        wait_for_status(cluster.found().settle(), "connectors/chat", state="running")
+        others = cluster.others(cluster.shard_leader(1))
+        for node in others:
+            node.pause()
+        try:
+            let_time_pass(16, "the leader raises its alarms, and then gives up its epoch")
+            changes = [body for _, _, body in hook.requests.queue]
+        finally:
+            for node in others:
+                node.resume()
+        assert not [one for one in changes if one["kind"] in ("quorum_lost", "shard_leader", "node_offline")]
+
+
+@pytest.mark.slow
 def test_alarm_moves_with_its_leader_and_is_not_cleared(tmp_path):
     watch = stream("plant") + table("pipeline", name="watch", from_="plant/+", silent_after="100ms")
     with Receiver() as hook, contextlib.closing(Cluster(tmp_path, more=watch + hook.alarm_sink())) as cluster:

@@ -117,10 +117,20 @@ pub(crate) fn start_collector(status: &Arc<ServerStatus>, persists: bool) {
     }
 }
 
-/// Applies the report of a node in a kernel. Returns `None` if the kernel collects no alarms.
+/// Applies the report of a node in a kernel. Returns `None` if the kernel collects no alarms, or none
+/// at present.
 pub(crate) fn receive(status: &ServerStatus, report: NodeReport) -> Option<ReportAnswer> {
     let services = status.services()?;
     let collector = status.alarms.get()?;
+    // The next leader would not know a change that this one publishes, and so would never resolve it.
+    #[cfg(feature = "standard")]
+    if let Some(front) = status.cluster.get() {
+        let leadership = front.node.shard(services.tenants.shard().0)?.leadership();
+        if !leadership.borrow().as_ref().is_some_and(cluster::Leadership::has_quorum) {
+            return None;
+        }
+    }
+
     let mut reported_at = collector.reported_at.lock().unwrap_or_else(PoisonError::into_inner);
     reported_at.retain(|_, at| at.elapsed() < NODE_TIMEOUT);
     reported_at.insert(report.node.clone(), Instant::now());
