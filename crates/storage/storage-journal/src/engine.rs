@@ -451,6 +451,10 @@ impl Engine for JournalEngine {
         self.read_state.quarantine.entries()
     }
 
+    fn applied_index(&self) -> Option<u64> {
+        self.leader().map(|_| self.read_state.applied_index.load(Ordering::Acquire))
+    }
+
     fn clear_damage(&self) -> Result<(), String> {
         self.read_state.quarantine.clear(self.vfs.as_ref()).map_err(|error| error.to_string())
     }

@@ -45,6 +45,9 @@ pub(crate) struct ReadState {
     pub(crate) counters: Counters,
     /// Segments below this sequence are not needed.
     pub(crate) needed_from: AtomicU64,
+    /// The index of the last Raft entry that was applied since the opening, or 0. It changes under the
+    /// write lock of `state`, so it covers everything that an earlier query has seen.
+    pub(crate) applied_index: AtomicU64,
     /// The limit on unflushed segments.
     throttle: WriteThrottle,
     /// Wakes the maintenance thread.
@@ -289,6 +292,7 @@ impl ReadState {
             cache: Mutex::new(TailCache::new(cache_bytes)),
             counters: Counters::default(),
             needed_from: AtomicU64::new(0),
+            applied_index: AtomicU64::new(0),
             throttle,
             maintenance_signal: Signal::default(),
             checkpoint_requests: Mutex::default(),

@@ -38,15 +38,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use storage::compression::transit::Selection;
 use storage::replica::{
-    Completeness, Entry, EntryId, PlannedGroup, Proposer, RecordFetch, RecordSink, RecordsReply,
-    RecordsRequest, Replica, ReplicaCallback, ReplicaClocks, ReplicaError, ReplicaHealth,
-    ReplicaState, SnapshotSink, SnapshotSource,
+    AppliedState, Completeness, Entry, EntryId, PlannedGroup, Proposer, ReadableReplica,
+    RecordFetch, RecordSink, RecordsReply, RecordsRequest, Replica, ReplicaCallback, ReplicaClocks,
+    ReplicaError, ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource, Unreadable,
 };
 use storage::{Damage, Engine, EngineStats, Health, Metric};
 
 pub use self::detach::{detach, detach_without_downtime};
 pub use self::directory::{is_journal_file, is_standalone, set_aside};
-use self::shared::{Operation, Shared};
+use self::shared::{Operation, Shared, WaitingReader};
 use self::worker::{Executor, Threading, Worker};
 use crate::catch_up::Request;
 use crate::engine::{JournalEngine, lock_mutex};
@@ -60,6 +60,8 @@ use crate::patch::{Chunk, Repairs};
 
 /// The maximum size of a node's identity and vote.
 const METADATA_BYTES_MAX: usize = 1 << 10;
+/// The maximum number of reads that wait for an entry.
+const WAITING_READERS_MAX: usize = 16_384;
 
 /// One replica of a shard on the disk-based engine.
 #[derive(Debug)]
@@ -166,6 +168,41 @@ impl RecordSink for JournalReplica {
             }
         });
         self.executor.run_inline(Worker::serve_requests);
+    }
+}
+
+impl ReadableReplica for JournalReplica {
+    fn applied_state(&self) -> Result<AppliedState, Unreadable> {
+        let has_failed = self.shared.failure().is_some();
+        let front = self.shared.lock();
+        if has_failed || front.is_closed {
+            return Err(Unreadable::Closed);
+        }
+        let index = front.view.state.applied.ok_or(Unreadable::Incomplete)?.index;
+        let is_installing = front.is_installing;
+        let snapshots = front.snapshots;
+        let parts = front.parts.clone();
+        drop(front);
+
+        if is_installing || parts.read_state.catch_up.completeness() != Completeness::Complete {
+            return Err(Unreadable::Incomplete);
+        }
+        let (damaged_files, _) = parts.read_state.damage_list().totals();
+        if damaged_files > 0 {
+            return Err(Unreadable::Damaged);
+        }
+        let engine = Arc::new(JournalEngine::replicated(parts, None, self.shared.is_inline));
+        Ok(AppliedState { engine, index, snapshots })
+    }
+
+    fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>) {
+        let mut front = self.shared.lock();
+        if front.waiting_readers.len() < WAITING_READERS_MAX {
+            front.waiting_readers.push(WaitingReader { index, wake });
+        }
+        drop(front);
+        // The entry can have been applied since the caller has looked.
+        self.shared.wake_readers();
     }
 }
 

@@ -851,6 +851,12 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
         log
     }
 
+    /// Returns the index of a Raft entry after which a replica has everything that the earlier queries
+    /// of this leader have seen (ADR 177). Returns `None` if the engine is not replicated.
+    fn applied_index(&self) -> Option<u64> {
+        None
+    }
+
     /// Empties the list of [`Engine::damage`] and deletes the quarantined files.
     ///
     /// # Errors

@@ -130,6 +130,7 @@ impl Engine for RenamingEngine {
     delegate! {
         fn load(task: LoadTask);
         fn clock_ms() -> i64;
+        fn applied_index() -> Option<u64>;
         fn wall_ms() -> Option<i64>;
         fn clock_fault() -> Option<ClockFault>;
         fn accept_clock();

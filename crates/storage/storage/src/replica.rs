@@ -115,6 +115,43 @@ pub enum ReplicaHealth {
     Failed(String),
 }
 
+/// The applied state of a replica, from which a follower reads records (ADR 177).
+#[derive(Debug)]
+pub struct AppliedState {
+    /// It sees at least the entries up to `index`, and rejects all writes.
+    pub engine: Arc<dyn Engine>,
+    /// The index of the last applied entry.
+    pub index: u64,
+    /// The number of snapshots since the replica was opened. Each replaces the files of `engine`, so a
+    /// read is valid only if the number is the same afterwards.
+    pub snapshots: u64,
+}
+
+/// The reason why a replica has no [`AppliedState`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Unreadable {
+    /// It is closed, or has failed.
+    Closed,
+    /// It has applied nothing, is installing a snapshot, or lacks records.
+    Incomplete,
+    /// It has a damaged file.
+    Damaged,
+}
+
+/// The part of a [`Replica`] through which a follower serves reads of records (ADR 177).
+pub trait ReadableReplica: Send + Sync {
+    /// Returns the state for reads of records. This call is cheap.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Unreadable`] if such a read could differ from one on the leader.
+    fn applied_state(&self) -> Result<AppliedState, Unreadable>;
+
+    /// Calls `wake` on any thread once the entry at `index` is applied. It must not block. The caller
+    /// needs a time limit, because `wake` is dropped if too many calls wait, or if the replica closes.
+    fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>);
+}
+
 /// Tells whether a replica has all live records, on its disk or in the object tier (ADR 168).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Completeness {
@@ -208,7 +245,7 @@ pub trait SnapshotSink: RecordSink {
 /// No method waits for a disk, unless the engine runs without threads. Operations take effect in
 /// the order of the calls, and later calls observe them at once. They can complete before an earlier
 /// append that waits for the disk. After a failed write, the replica is [`ReplicaHealth::Failed`].
-pub trait Replica: RecordSink + fmt::Debug {
+pub trait Replica: RecordSink + ReadableReplica + fmt::Debug {
     /// Returns the state.
     fn state(&self) -> ReplicaState;
 

@@ -250,6 +250,7 @@ impl Engine for TenantEngine {
     delegate! {
         fn load(task: LoadTask);
         fn clock_ms() -> i64;
+        fn applied_index() -> Option<u64>;
     }
 }
 

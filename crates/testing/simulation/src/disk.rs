@@ -11,9 +11,10 @@ use bytes::Bytes;
 use consensus::simulation::{elapsed, sleep};
 use storage::compression::transit::Selection;
 use storage::replica::{
-    Completeness, Entry, EntryId, EntryPayload, PlannedGroup, Proposer, RecordFetch, RecordSink,
-    RecordsReply, RecordsRequest, Replica, ReplicaCallback, ReplicaClocks, ReplicaError,
-    ReplicaHealth, ReplicaState, SnapshotSink, SnapshotSource,
+    AppliedState, Completeness, Entry, EntryId, EntryPayload, PlannedGroup, Proposer,
+    ReadableReplica, RecordFetch, RecordSink, RecordsReply, RecordsRequest, Replica,
+    ReplicaCallback, ReplicaClocks, ReplicaError, ReplicaHealth, ReplicaState, SnapshotSink,
+    SnapshotSource, Unreadable,
 };
 use storage::{Damage, Engine, EngineStats};
 use storage_journal::JournalReplica;
@@ -180,6 +181,16 @@ impl RecordSink for SimulatedReplica {
     fn commit_records(&self, done: ReplicaCallback) {
         transfers::on_step(&self.process, self.shard);
         self.writer().commit_records(self.after_sync(done));
+    }
+}
+
+impl ReadableReplica for SimulatedReplica {
+    fn applied_state(&self) -> Result<AppliedState, Unreadable> {
+        self.inner.applied_state()
+    }
+
+    fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>) {
+        self.inner.on_applied(index, wake);
     }
 }
 

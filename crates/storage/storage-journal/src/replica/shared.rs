@@ -76,6 +76,14 @@ impl Operation {
 
 model::opaque_debug!(Operation);
 
+/// A read of records that waits until the entry at `index` is applied.
+pub(super) struct WaitingReader {
+    pub(super) index: u64,
+    pub(super) wake: Box<dyn FnOnce() + Send>,
+}
+
+model::opaque_debug!(WaitingReader);
+
 /// The part of the shared state that is behind the lock, which is never held during I/O.
 #[derive(Debug)]
 pub(super) struct Front {
@@ -89,6 +97,11 @@ pub(super) struct Front {
     /// The last epoch that this process has led.
     pub(super) last_epoch: Option<u64>,
     pub(super) is_closed: bool,
+    /// `true` while a snapshot replaces the files of `parts`.
+    pub(super) is_installing: bool,
+    /// The number of installed snapshots.
+    pub(super) snapshots: u64,
+    pub(super) waiting_readers: Vec<WaitingReader>,
     /// `true` if the worker has something to do other than an operation.
     is_woken: bool,
 }
@@ -137,6 +150,9 @@ impl Shared {
             leader: None,
             last_epoch: None,
             is_closed: false,
+            is_installing: false,
+            snapshots: 0,
+            waiting_readers: Vec::new(),
             is_woken: false,
         };
         Self {
@@ -182,6 +198,19 @@ impl Shared {
         let (mut front, result) = waited.unwrap_or_else(PoisonError::into_inner);
         front.is_woken = false;
         !result.timed_out()
+    }
+
+    /// Wakes the readers whose entry is applied.
+    pub(super) fn wake_readers(&self) {
+        let mut front = self.lock();
+        if front.waiting_readers.is_empty() {
+            return;
+        }
+        let applied = front.view.state.applied.map(|applied| applied.index);
+        let is_due = |reader: &mut WaitingReader| Some(reader.index) <= applied;
+        let due: Vec<_> = front.waiting_readers.extract_if(.., is_due).collect();
+        drop(front);
+        due.into_iter().for_each(|reader| (reader.wake)());
     }
 
     /// Runs work that can wait for the disk, on a reader thread if there are threads.

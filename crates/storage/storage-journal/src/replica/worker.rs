@@ -302,6 +302,7 @@ impl Worker {
             self.shared.set_failure(reason);
         }
         self.shared.round_bytes.store(0, Ordering::Relaxed);
+        self.shared.wake_readers();
 
         if let Some(error) = self.shared.failure() {
             self.fail_all(&error);
@@ -422,6 +423,7 @@ impl Worker {
         // From here on, the operation succeeds or fails together with the waiting appends.
         self.appends.push(done);
         is_prepared?;
+        self.shared.lock().is_installing = true;
         let maintenance = self.store.stop().ok_or("storage maintenance has stopped")?;
         self.installation = Some(Installation::Received(snapshot, Box::new(maintenance)));
         self.continue_installation()
@@ -566,18 +568,19 @@ impl Worker {
 
         if let Some((group, _)) = &proposed_here {
             // Cache the batches before they become visible, so that readers find them there.
-            // Followers skip this, because they have no readers.
+            // Followers skip this, because their few readers find the batches in the page cache.
             parts.read_state.cache_batches(committed_batches(&mut decoded.steps, &group.content));
         }
 
+        let index = decoded.entry.id.index;
         let mut state = parts.read_state.state_mut();
         log.apply(&mut state, &decoded, placement)?;
+        parts.read_state.applied_index.store(index, Ordering::Release);
         if let Some((group, leader)) = &proposed_here {
             leader.set_applied(group.sequence);
         }
         drop(state);
 
-        let index = decoded.entry.id.index;
         writer.set_commit_index(index);
         let mut front = self.shared.lock();
         front.view.spans.push(index, placement);
@@ -758,6 +761,8 @@ impl Worker {
         let old_segments = std::mem::replace(&mut front.segments, self.store.writer.segments());
         let fetch_writer = FetchWriter::new(self.store.parts.clone(), self.shared.is_inline);
         let old_writer = std::mem::replace(&mut front.fetch_writer, Arc::new(fetch_writer.into()));
+        front.is_installing = false;
+        front.snapshots += 1;
         front.view.spans = spans;
         front.view.state.has_data = has_data;
         // `prepare_installation` has ended the epoch.

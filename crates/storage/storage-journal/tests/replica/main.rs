@@ -11,5 +11,6 @@ mod groups;
 mod leader;
 mod log;
 mod node;
+mod reads;
 mod reserves;
 mod segment_sizes;
