@@ -61,6 +61,8 @@ mod publish;
 mod queues;
 mod ranking;
 mod redaction;
+#[cfg(feature = "cluster")]
+mod replica_reads;
 mod request_context;
 mod resource_policies;
 mod retained;
@@ -129,6 +131,10 @@ pub use queues::traffic::UnroutableKey;
 pub use queues::waiting::WaitingCounts;
 pub use ranking::Ranking;
 pub use redaction::redact_row;
+#[cfg(feature = "cluster")]
+pub use replica_reads::{
+    Fallback, Fetched, LocalReplicas, PermittedRead, ReadProgress, ReplicaEvent, ReplicaRecords,
+};
 pub use retained::store::RetainedLimits;
 pub use risk::{Risk, RiskLimit, UNREAD_AGE_MAX_MS};
 pub use routing::balance::BalanceStrategy;

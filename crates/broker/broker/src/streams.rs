@@ -1,5 +1,6 @@
 //! Streams and views: lookup, reads, retention, compaction and purging.
 
+pub(crate) mod batches;
 pub(crate) mod bookmarks;
 pub(crate) mod commits;
 pub(crate) mod compaction;

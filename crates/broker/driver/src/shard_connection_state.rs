@@ -3,9 +3,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use broker::SlotDispatcher;
+use broker::{LocalReplicas, SlotDispatcher};
 use broker_api::{ConnId, Login, Request, RequestId, WorkerAddress};
-use shard_client::{FailoverStats, HandoverStep, ShardConnectionId};
+use shard_client::{FailoverStats, HandoverStep, PostWakeup, ReplicaWakeup, ShardConnectionId};
 use tokio::sync::{Notify, mpsc};
 
 use crate::transport::shard_connection_stream::ShardConnectionStream;
@@ -24,6 +24,11 @@ pub struct Quorum {
 }
 
 model::opaque_debug!(Quorum);
+
+/// The replicas on this node, and the way from their threads to one worker.
+pub(crate) struct ReplicaAccess(pub(crate) Arc<LocalReplicas>, pub(crate) PostWakeup);
+
+model::opaque_debug!(ReplicaAccess);
 
 /// A message about the shard connections or the leadership of one shard.
 #[derive(Debug)]
@@ -46,6 +51,10 @@ pub(crate) enum ShardConnectionCommand {
     AddShard(Box<SlotDispatcher>, Arc<ShardConnectionReports>),
     /// A local client of the shard uses other shards.
     Proxy(ConnId, ProxyCommand),
+    /// The worker may read these replicas.
+    EnableReplicaReads(ReplicaAccess),
+    /// A fetch has waited for a replica.
+    ReplicaWakeup(ReplicaWakeup),
     /// The worker may use direct routes. Contains the name of this node.
     EnableDirect(String, mpsc::UnboundedSender<PeerDial>),
     /// A peer connection for direct routes from the node with this name.

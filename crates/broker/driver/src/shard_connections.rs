@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use broker::{BrokerEvent, KernelSlot, TenantEventSender, TenantId};
+use broker::{BrokerEvent, KernelSlot, LocalReplicas, TenantEventSender, TenantId};
 use broker_api::ShardId;
 use shard_client::HandoverStep;
 use tokio::sync::mpsc;
@@ -13,7 +13,8 @@ use tokio::sync::mpsc;
 use crate::broker_access::TenantEvent;
 use crate::local_client::LocalClients;
 use crate::shard_connection_state::{
-    PeerDial, Quorum, ShardConnectionCommand, ShardConnectionReports, ShardConnectionStats,
+    PeerDial, Quorum, ReplicaAccess, ShardConnectionCommand, ShardConnectionReports,
+    ShardConnectionStats,
 };
 use crate::transport::shard_connection_stream::ShardConnectionStream;
 use crate::worker_queue::{MESSAGE_OVERHEAD, WorkerMessage, WorkerQueues};
@@ -164,6 +165,22 @@ impl ShardConnections {
         report.attaching += 1;
         drop(report);
         self.send(worker, ShardConnectionCommand::Attach(leader.to_owned(), stream));
+    }
+
+    /// Lets the workers read the followers on this node for the clients in its zone (ADR 177).
+    pub fn enable_replica_reads(&self, replicas: &Arc<LocalReplicas>) {
+        for worker in 0..self.local_clients.workers() {
+            // The queues hold this command until the worker takes it, so it must not keep them alive.
+            let queues = Arc::downgrade(&self.worker_queues);
+            let post = Arc::new(move |wakeup| {
+                let command = Box::new(ShardConnectionCommand::ReplicaWakeup(wakeup));
+                if let Some(queues) = queues.upgrade() {
+                    queues.push(worker, WorkerMessage::ShardConnection(ShardId::META, command));
+                }
+            });
+            let access = ReplicaAccess(replicas.clone(), post);
+            self.send(worker, ShardConnectionCommand::EnableReplicaReads(access));
+        }
     }
 
     /// Lets the workers of the node with this name use direct routes. The caller must connect the

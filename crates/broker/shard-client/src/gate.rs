@@ -7,7 +7,7 @@
 //! While the leader is stalled, all output waits, because another leader may be delivering the same
 //! messages (ADR 118).
 
-use broker_api::{ConnId, ConsumerOutput, Notice, Reply};
+use broker_api::{ConnId, ConsumerOutput, Notice, ReadOutcome, Reply};
 use hashbrown::HashMap;
 
 use crate::worker::Output;
@@ -163,9 +163,10 @@ fn needs_quorum(output: &Output) -> bool {
     match output {
         Output::Reply(_, Reply::Read(outcomes)) => {
             // Hold a reply with an error or without any records. The latter only states where the
-            // logs end, which a newer leader can have changed.
+            // logs end, which a newer leader can have changed. A permit stands for records.
+            let has_records = |it: &ReadOutcome| !it.batches.is_empty() || it.permit().is_some();
             outcomes.iter().any(|outcome| outcome.error.is_some())
-                || outcomes.iter().all(|outcome| outcome.batches.is_empty())
+                || !outcomes.iter().any(has_records)
         }
         Output::Reply(_, reply) => !matches!(
             reply,

@@ -61,6 +61,6 @@ pub use framing::FRAME_BYTES_MAX;
 pub use gate::QuorumGate;
 pub use gateway::{Gateway, GatewayStats, HandoverAction};
 pub use resume::FailoverStats;
-pub use router::{ShardRouter, ShardRouterStats, copy_subscription};
+pub use router::{PostWakeup, ReplicaWakeup, ShardRouter, ShardRouterStats, copy_subscription};
 pub use transport::{ClosedShardConnection, ShardConnectionId};
 pub use worker::{Activity, Output, WorkerSink};

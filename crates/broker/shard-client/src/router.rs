@@ -22,6 +22,7 @@ mod gather;
 mod order;
 mod output;
 mod path;
+mod replica_reads;
 mod request;
 mod route;
 mod send;
@@ -45,6 +46,8 @@ use model::log_throttle::LogThrottle;
 use self::connection::{Connection, ConnectionKind, Connections};
 use self::direct::DirectState;
 use self::path::{Context, ShardPaths};
+use self::replica_reads::ReplicaReads;
+pub use self::replica_reads::{PostWakeup, ReplicaWakeup};
 use self::request::OutgoingRequest;
 use self::shard_channels::ShardChannel;
 pub use self::subscriptions::copy_subscription;
@@ -94,6 +97,7 @@ pub struct ShardRouter {
     subscriptions: SubscriptionIndex,
     shard_channels: Vec<ShardChannel>,
     direct: DirectState,
+    replica_reads: ReplicaReads,
     /// The peer connections of direct routes that end with the next poll.
     failed_peers: Vec<(ShardConnectionId, ShardConnectionError)>,
     /// The times at which the delays of backlogs end.
@@ -139,6 +143,7 @@ impl ShardRouter {
             subscriptions: SubscriptionIndex::default(),
             shard_channels: Vec::new(),
             direct: DirectState::default(),
+            replica_reads: ReplicaReads::default(),
             failed_peers: Vec::new(),
             delays: BTreeSet::new(),
             timers: BTreeSet::new(),
@@ -664,6 +669,7 @@ impl ShardRouter {
         self.poll_shard_channels(cx);
         self.end_delays(cx);
         self.run_timers(cx);
+        self.poll_replica_reads(cx);
         self.handle_events(cx);
         self.charge();
         self.call_all(cx, |gateway, worker| gateway.poll(now, worker));
@@ -679,6 +685,7 @@ impl ShardRouter {
             + self.state_bytes
             + self.connections.memory()
             + self.direct.memory()
+            + self.replica_reads.memory()
             + self.placements.memory();
         let bytes = bytes.next_multiple_of(CHARGE_BYTES);
         if self.charged_bytes != bytes {
@@ -692,7 +699,8 @@ impl ShardRouter {
         let delay = self.delays.first().map(|(at, _)| *at);
         let timer = self.timers.first().map(|(at, ..)| *at);
         let closing = self.closing.first().map(|(at, _)| *at);
-        let of_router = [self.poll_at, delay, timer, closing, self.direct.deadline()];
+        let replica_read = self.replica_reads.deadline();
+        let of_router = [self.poll_at, delay, timer, closing, replica_read, self.direct.deadline()];
         self.gateways().map(Gateway::shard_conn_deadline).chain(of_router).flatten().min()
     }
 

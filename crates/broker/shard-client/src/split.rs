@@ -52,7 +52,7 @@ fn add_to_group<T>(groups: &mut Vec<(ShardId, Vec<T>)>, shard: ShardId, item: T)
 /// Splits a read whose items are on these shards. The parts share both byte limits equally: if all
 /// of them together have `min_bytes`, at least one has its share.
 pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
-    let Read { items, min_bytes, max_bytes, wait_ms } = read;
+    let Read { items, min_bytes, max_bytes, wait_ms, replicas } = read;
     let mut groups = Vec::new();
     let mut positions = Vec::with_capacity(items.len());
     for (item, shard) in items.into_iter().zip(shards) {
@@ -64,7 +64,8 @@ pub(crate) fn split_read(read: Read, shards: &[ShardId]) -> (Merge, Parts) {
     let part = |(shard, items)| {
         let min_bytes = min_bytes.div_ceil(count);
         let max_bytes = max_bytes.div_ceil(count);
-        (shard, Request::Read(ReadRequest::Batches(Read { items, min_bytes, max_bytes, wait_ms })))
+        let read = Read { items, min_bytes, max_bytes, wait_ms, replicas: replicas.clone() };
+        (shard, Request::Read(ReadRequest::Batches(read)))
     };
     (Merge::Read(positions, max_bytes), groups.into_iter().map(part).collect())
 }
@@ -99,6 +100,7 @@ pub(crate) fn merge_read(
             unstable: 0,
             start: 0,
             batches: Vec::new(),
+            replica: None,
         });
 
         let mut kept_batches = 0;

@@ -111,7 +111,10 @@ impl ClusterFront {
         secrets: &[String],
         serves_clients: bool,
     ) -> Arc<Self> {
-        let shards = Arc::new(Shards::new(services.state.object_storage.clone()));
+        let state = &services.state;
+        let replicas =
+            broker::LocalReplicas::new(services.budget.clone(), state.read_memory.clone());
+        let shards = Arc::new(Shards::new(state.object_storage.clone(), replicas));
         shards.add_shard_conns(0, shard_conns.clone());
         let front = Arc::new(Self {
             shards,

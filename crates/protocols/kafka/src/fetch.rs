@@ -3,7 +3,9 @@
 //! Every fetch is a full fetch here, because [`crate::fetch_session`] has expanded an incremental one.
 //! Stored batches are sent without copying.
 
-use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, Reply, StreamRef};
+use broker_api::{
+    Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, ReplicaOutcome, Reply, StreamRef,
+};
 use bytes::Bytes;
 use kafka_codec::messages::fetch_request::FetchPartition;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
@@ -15,6 +17,7 @@ use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::placement::leader_epoch;
 use crate::produce::signed;
+use crate::read_replica::ReplicaPlan;
 
 /// The maximum response size, regardless of the client's limit (Kafka's `fetch.max.bytes`).
 const RESPONSE_BYTES_MAX: usize = 57_671_680;
@@ -30,6 +33,7 @@ struct PendingFetch {
     /// The topic and partition index in `topics` for each submitted read.
     positions: Vec<(usize, usize)>,
     read_committed: bool,
+    replicas: Option<Box<ReplicaPlan>>,
 }
 
 pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> HandlerResult {
@@ -37,7 +41,10 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     let read_committed = request.isolation_level == READ_COMMITTED;
     let isolation = if read_committed { Isolation::Committed } else { Isolation::Uncommitted };
 
-    let mut pending = PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed };
+    let replicas = if request.rack_id.is_empty() { None } else { plan_replicas(&request, cx) };
+
+    let mut pending =
+        PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed, replicas };
     let mut items = Vec::new();
     for topic in request.topics {
         let stream = stream_of(&topic.topic, topic.topic_id, version >= FIRST_BY_ID);
@@ -76,9 +83,22 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
         min_bytes: size(request.min_bytes).min(max_bytes),
         max_bytes,
         wait_ms: if has_error { 0 } else { u64::try_from(request.max_wait_ms).unwrap_or_default() },
+        replicas: pending.replicas.as_deref().map(ReplicaPlan::choice),
     };
     cx.submit(0, ReadRequest::Batches(read));
     HandlerResult::pending(pending)
+}
+
+/// Chooses the replicas for a request that names a rack.
+#[inline(never)]
+fn plan_replicas(request: &FetchRequest, cx: &mut RequestContext<'_>) -> Option<Box<ReplicaPlan>> {
+    let by_id = cx.version() >= FIRST_BY_ID;
+    let partitions = request.topics.iter().flat_map(|topic| {
+        let stream = stream_of(&topic.topic, topic.topic_id, by_id);
+        let indexes = topic.partitions.iter().filter_map(|it| u32::try_from(it.partition).ok());
+        indexes.map(move |index| (stream.clone(), index))
+    });
+    ReplicaPlan::new(request, partitions, cx.peer, cx.redirects, cx.now.instant)
 }
 
 /// Converts a partition of a request to a read, or returns the error code for that partition.
@@ -124,11 +144,30 @@ impl PendingRequest for PendingFetch {
         cx: &mut RequestContext<'_>,
     ) -> RequestStatus {
         let outcomes = if let Reply::Read(outcomes) = reply { outcomes } else { Vec::new() };
+        if self.replicas.is_some() {
+            self.name_preferred_replicas(&outcomes, cx);
+        }
         RequestStatus::respond(self.build_response(outcomes, cx.version()))
     }
 }
 
 impl PendingFetch {
+    #[inline(never)]
+    fn name_preferred_replicas(&mut self, outcomes: &[ReadOutcome], cx: &mut RequestContext<'_>) {
+        let Some(plan) = &self.replicas else { return };
+        let now = cx.now.instant;
+        for (outcome, (topic, partition)) in outcomes.iter().zip(&self.positions) {
+            if let Some(ReplicaOutcome::Redirect(shard)) = outcome.replica.as_deref()
+                && let Some(topic) = self.topics.get_mut(*topic)
+                && let Some(result) = topic.partitions.get_mut(*partition)
+                && let Some(broker) =
+                    plan.redirect(&outcome.stream, outcome.partition, *shard, cx.redirects, now)
+            {
+                result.preferred_read_replica = broker;
+            }
+        }
+    }
+
     fn build_response(&mut self, outcomes: Vec<ReadOutcome>, version: i16) -> FetchResponse {
         let mut outcomes = outcomes.into_iter();
         for (topic, partition) in &self.positions {

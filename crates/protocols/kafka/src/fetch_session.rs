@@ -138,7 +138,7 @@ impl FetchSession {
     }
 
     /// Records the offsets that a response reports. From an incremental response, removes each
-    /// partition that has no records, no error and the same offsets as last time.
+    /// partition that has no records, no error, no preferred replica and the same offsets as last time.
     fn finish(&mut self, status: &mut RequestStatus, id: i32, is_incremental: bool) {
         let RequestStatus::Response(response) = status else { return };
         let AnyResponse::Fetch(response) = &mut **response else { return };
@@ -169,7 +169,10 @@ impl FetchSession {
                     cached.rank = self.next_rank;
                 }
 
-                let has_news = offsets_changed || has_records || partition.error_code != 0;
+                let has_news = offsets_changed
+                    || has_records
+                    || partition.error_code != 0
+                    || partition.preferred_read_replica >= 0;
                 !is_incremental || has_news
             });
         }

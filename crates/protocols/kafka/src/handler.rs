@@ -8,6 +8,7 @@ use kafka_codec::{AnyResponse, RequestHeader};
 
 use crate::fetch_session::FetchSession;
 use crate::producer_order::ProducerOrder;
+use crate::read_replica::Redirects;
 use crate::sasl::SaslState;
 
 /// The state machine of a Kafka request that is waiting for replies from the broker.
@@ -86,6 +87,7 @@ pub(crate) struct RequestContext<'a> {
     /// The SASL state of the connection.
     pub(crate) sasl: &'a mut SaslState,
     pub(crate) fetch_session: &'a mut FetchSession,
+    pub(crate) redirects: &'a mut Redirects,
     pub(crate) producers: &'a mut ProducerOrder,
     pub(crate) now: broker_api::Now,
     pub(crate) shares: &'a mut Option<crate::share_session::ShareSessionsHandle>,

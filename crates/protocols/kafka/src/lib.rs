@@ -10,6 +10,7 @@
 //! settings          the configs of the brokers, groups and client ids, and their coordinator
 //! partitions, quorum                              administration of partitions and replicas
 //! fetch_session     incremental fetch sessions
+//! read_replica      sends a consumer to the replica in its zone
 //! produce, fetch, list_offsets, delete_records    moves record batches without decoding them
 //! producer_order    keeps an idempotent producer's batches behind one that has failed
 //! find_coordinator, init_producer_id              coordinator lookup and producer IDs
@@ -58,6 +59,7 @@ mod placement;
 mod produce;
 mod producer_order;
 mod quorum;
+mod read_replica;
 mod reassignments;
 mod resume_offsets;
 mod sasl;

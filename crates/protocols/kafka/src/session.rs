@@ -32,6 +32,7 @@ use crate::client_id_quotas::{ClientThrottle, Direction, LOOKUP_ID};
 use crate::fetch_session::FetchSession;
 use crate::handler::{self, HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::producer_order::ProducerOrder;
+use crate::read_replica::Redirects;
 use crate::sasl::{SaslState, peek_header};
 use crate::share_session::ShareSessionsHandle;
 use crate::{dispatch, versions};
@@ -104,6 +105,7 @@ pub struct KafkaSession {
     throttled_until: Option<Instant>,
     client_throttle: ClientThrottle,
     fetch_session: FetchSession,
+    redirects: Redirects,
     producers: ProducerOrder,
     /// The first client ID that the client has sent.
     client_id: Box<str>,
@@ -156,6 +158,7 @@ impl KafkaSession {
             throttled_until: None,
             client_throttle: ClientThrottle::default(),
             fetch_session: FetchSession::default(),
+            redirects: Redirects::default(),
             producers: ProducerOrder::default(),
             client_id: Box::default(),
             is_established: false,
@@ -231,6 +234,7 @@ impl KafkaSession {
             header: &header,
             sasl: &mut self.sasl,
             fetch_session: &mut self.fetch_session,
+            redirects: &mut self.redirects,
             producers: &mut self.producers,
             shares: &mut self.shares,
             now,
@@ -319,6 +323,7 @@ impl KafkaSession {
             header: &pending.header,
             sasl: &mut self.sasl,
             fetch_session: &mut self.fetch_session,
+            redirects: &mut self.redirects,
             producers: &mut self.producers,
             shares: &mut self.shares,
             now,
@@ -620,6 +625,7 @@ impl Session for KafkaSession {
         self.pending_bytes
             + self.client_id.len()
             + self.fetch_session.memory()
+            + self.redirects.memory()
             + self.producers.memory()
             + self.shares.as_ref().map_or(0, |shares| shares.lock().memory())
             + self.pending.capacity() * size_of::<InflightRequest>()

@@ -42,6 +42,7 @@ mod outbox;
 mod random;
 mod reclaim;
 mod redelivery;
+mod replica_read;
 mod reply;
 mod request;
 mod request_group;
@@ -118,6 +119,7 @@ pub use outbox::{Outbox, RequestQueue};
 pub use random::{SecureRandom, Seed};
 pub use reclaim::{ConsumerPlace, QueueNotice, RecordedQueues};
 pub use redelivery::{RedeliveryDelay, RetryType};
+pub use replica_read::{ReadPermit, ReplicaChoice, ReplicaOutcome};
 pub use reply::{
     Appended, Declared, DurableSubscription, ExchangeStatus, Located, Published, Pulled,
     QueueStatus, ReadOutcome, Reply, RequestError, SessionAttached, StreamPurged, StreamStatus,

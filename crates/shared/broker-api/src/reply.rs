@@ -257,9 +257,20 @@ pub struct ReadOutcome {
     pub start: u64,
     /// The batches in order. The first one can begin before the requested offset.
     pub batches: Vec<Bytes>,
+    /// The answer in place of the batches, if the read has a [`crate::ReplicaChoice`] for the shard.
+    pub replica: Option<Box<crate::ReplicaOutcome>>,
 }
 
 impl ReadOutcome {
+    /// Returns the permit that stands for the batches, if there is one.
+    #[inline]
+    pub fn permit(&self) -> Option<crate::ReadPermit> {
+        match self.replica.as_deref()? {
+            crate::ReplicaOutcome::Permit(permit) => Some(*permit),
+            crate::ReplicaOutcome::Redirect(_) => None,
+        }
+    }
+
     /// Returns the result of a [`crate::Read::permission_check`] for one stream.
     ///
     /// # Errors

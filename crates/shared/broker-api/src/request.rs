@@ -259,9 +259,16 @@ pub struct Read {
     pub max_bytes: usize,
     /// Maximum time to wait for `min_bytes`, in milliseconds.
     pub wait_ms: u64,
+    /// The shards whose records come from a replica in the client's zone.
+    pub replicas: Option<Box<crate::ReplicaChoice>>,
 }
 
 impl Read {
+    /// Returns a read that does not wait for records, and gets them from the leader.
+    pub fn immediate(items: Vec<ReadItem>, max_bytes: usize) -> Self {
+        Self { items, min_bytes: 0, max_bytes, wait_ms: 0, replicas: None }
+    }
+
     /// Returns a read that only checks the permission to consume the whole of each stream, which a
     /// change of a group's offsets needs. [`crate::ReadOutcome::authorization`] gives the results.
     pub fn permission_check(streams: impl IntoIterator<Item = StreamRef>) -> Self {
@@ -269,8 +276,7 @@ impl Read {
         let partition = u32::MAX;
         let isolation = crate::Isolation::Committed;
         let item = |stream| ReadItem { stream, partition, offset: 0, isolation, max_bytes: 0 };
-        let items = streams.into_iter().map(item).collect();
-        Self { items, min_bytes: 0, max_bytes: 0, wait_ms: 0 }
+        Self::immediate(streams.into_iter().map(item).collect(), 0)
     }
 }
 

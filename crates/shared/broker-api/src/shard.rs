@@ -207,6 +207,14 @@ pub enum ShardRequest {
     PublishDirectly,
     /// Completes the connection's delayed `Read` with this id now. It has no reply.
     EndRead(crate::RequestId),
+    /// Adds what the connection has read from a replica to its tenant's usage (ADR 177). It has no
+    /// reply.
+    CountFetched {
+        /// The number of records.
+        records: u64,
+        /// The size of their batches.
+        bytes: u64,
+    },
     /// Reply: `Done`, after the earlier requests of the connection have been started or have moved.
     Barrier,
     /// A request about a direct route (ADR 95).

@@ -265,6 +265,12 @@ impl Counters {
         add(&self.bytes_out, records.iter().map(|found| found.record.size()).sum());
     }
 
+    /// Counts the records that a client has fetched from a replica.
+    pub(crate) fn add_fetched_elsewhere(&self, records: u64, bytes: u64) {
+        self.fetched_records.increase(records);
+        self.bytes_out.increase(bytes);
+    }
+
     /// Counts the batches of a fetch's reply.
     pub(crate) fn add_fetched(&self, outcomes: &[ReadOutcome]) {
         let batches = outcomes.iter().flat_map(|outcome| &outcome.batches);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use broker_api::{ConnId, ReadItem, ReadOutcome, RequestError, RequestId};
+use broker_api::{ConnId, Read, ReadItem, ReadOutcome, RequestError, RequestId};
 use hashbrown::HashMap;
 use model::budget::slot_bytes;
 use storage::{Downloads, LogId};
@@ -16,11 +16,43 @@ use crate::context::Context;
 use crate::context::message::{detach_stream, stream_ref_memory};
 use crate::context::timers::{TimerId, Timers};
 use crate::partitions::{MissingBytes, Partitions};
+use crate::sharding::shards::Shards;
+
+/// The reply that a fetch asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FetchReply {
+    /// Its approximate size limit.
+    pub(crate) max_bytes: usize,
+    pub(crate) content: FetchContent,
+}
+
+/// What a fetch gets for the partitions of streams (ADR 177). Those of views always get records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FetchContent {
+    Records,
+    /// The replica on the client's node reads the records.
+    Permits,
+    /// The client is sent to another node.
+    Redirects,
+}
+
+impl FetchContent {
+    /// Returns what a read asks of this kernel.
+    #[inline]
+    pub(crate) fn of(read: &Read, shards: &Shards) -> Self {
+        match &read.replicas {
+            Some(choice) if choice.local.contains(&shards.own()) => Self::Permits,
+            Some(choice) if choice.redirected.contains(&shards.own()) => Self::Redirects,
+            Some(_) | None => Self::Records,
+        }
+    }
+}
 
 /// The result of reading the partitions of a fetch once.
 #[derive(Debug, Default)]
 pub(crate) struct FetchResult {
     pub(crate) outcomes: Vec<ReadOutcome>,
+    /// The size of the batches, and the estimated size of the permitted ones.
     pub(crate) bytes: usize,
     /// A partition failed or has more data than fits in the reply, so waiting is pointless.
     pub(crate) is_final: bool,
@@ -52,7 +84,7 @@ pub(crate) struct DelayedFetch {
     /// The bytes that must still be appended before the fetch is retried. For a view, records of
     /// other subjects count too.
     missing: MissingBytes,
-    pub(crate) max_bytes: usize,
+    pub(crate) wanted: FetchReply,
     timer: TimerId,
     /// A load is reading the partitions. No other attempt starts until it has completed.
     is_loading: bool,
@@ -182,7 +214,7 @@ impl DelayedFetches {
         request_id: RequestId,
         items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
         min_bytes: usize,
-        max_bytes: usize,
+        wanted: FetchReply,
         until: Instant,
     ) -> u64 {
         let id = self.next;
@@ -198,7 +230,7 @@ impl DelayedFetches {
                 items,
                 min_bytes,
                 missing,
-                max_bytes,
+                wanted,
                 timer,
                 is_loading: false,
                 is_expired: false,
@@ -299,7 +331,7 @@ mod tests {
             items: vec![(item, Ok(PartitionSource::Log(log))); 3],
             min_bytes: 5,
             missing: MissingBytes::new(5),
-            max_bytes: 5,
+            wanted: FetchReply { max_bytes: 5, content: FetchContent::Records },
             timer: (Instant::now(), 0),
             is_loading: false,
             is_expired: false,

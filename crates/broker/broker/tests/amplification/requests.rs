@@ -326,7 +326,13 @@ pub fn delayed_fetches(step: &mut Step<'_>) -> Sent {
         max_bytes: 1,
     };
     let items = vec![item; step.pick(1, 1_000)];
-    send(ReadRequest::Batches(Read { items, min_bytes: 1 << 20, max_bytes: 1, wait_ms: 1 << 20 }))
+    send(ReadRequest::Batches(Read {
+        items,
+        min_bytes: 1 << 20,
+        max_bytes: 1,
+        wait_ms: 1 << 20,
+        replicas: None,
+    }))
 }
 
 pub fn list_offset(step: &mut Step<'_>) -> Sent {

@@ -136,7 +136,13 @@ fn audit_log_records_denied_fetch_and_describe() {
         offset: 0,
         max_bytes: 10,
     };
-    let read = broker_api::Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0 };
+    let read = broker_api::Read {
+        items: vec![item],
+        min_bytes: 0,
+        max_bytes: 10,
+        wait_ms: 0,
+        replicas: None,
+    };
     broker.request(ada, ReadRequest::Batches(read));
     let streams = Some(vec![name("st.a")]);
     broker.request(ada, StreamRequest::Describe { streams, create: false });

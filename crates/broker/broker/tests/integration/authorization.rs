@@ -221,6 +221,7 @@ fn request_matrix() -> Vec<(&'static [&'static str], RequestFactory)> {
                 min_bytes: 0,
                 max_bytes: 10,
                 wait_ms: 0,
+                replicas: None,
             }))
         }),
         (&["describe stream st.a"], || {

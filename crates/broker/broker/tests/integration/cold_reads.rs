@@ -58,6 +58,7 @@ fn fetch(min_bytes: usize) -> Request {
         min_bytes,
         max_bytes: 1 << 20,
         wait_ms: 100,
+        replicas: None,
     }))
 }
 

@@ -180,7 +180,13 @@ fn fetch(stream: &'static str) -> ReadRequest {
     let stream = name(stream);
     let isolation = Isolation::Committed;
     let item = ReadItem { stream, partition: 0, offset: 0, isolation, max_bytes: 1 };
-    ReadRequest::Batches(Read { items: vec![item], min_bytes: 0, max_bytes: 1, wait_ms: 0 })
+    ReadRequest::Batches(Read {
+        items: vec![item],
+        min_bytes: 0,
+        max_bytes: 1,
+        wait_ms: 0,
+        replicas: None,
+    })
 }
 
 fn tail(stream: &'static str) -> ReadRequest {

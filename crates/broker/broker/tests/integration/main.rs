@@ -52,6 +52,7 @@ mod queue_limits;
 mod queues;
 mod quotas;
 mod renewal;
+mod replica_reads;
 mod retained;
 mod retention;
 mod revocation;

@@ -48,6 +48,7 @@ pub(crate) fn read_from(stream: StreamRef, offset: u64, wait_ms: u64) -> Request
         min_bytes: 1,
         max_bytes: 1 << 20,
         wait_ms,
+        replicas: None,
     }))
 }
 
@@ -339,6 +340,7 @@ fn delayed_fetch_completes_on_data_in_any_partition_or_on_timeout() {
             min_bytes: 1,
             max_bytes: 1000,
             wait_ms: 500,
+            replicas: None,
         }))
     };
     let request_id = broker.start(conn(9), read());
@@ -348,7 +350,7 @@ fn delayed_fetch_completes_on_data_in_any_partition_or_on_timeout() {
     let Some(Reply::Read(outcomes)) = broker.sink.replies.remove(&request_id) else { panic!() };
     assert_eq!((outcomes[0].batches.len(), outcomes[1].batches.len()), (0, 1));
     let items = vec![ReadItem { offset: 1, ..items[1].clone() }];
-    let read = Read { items, min_bytes: 1, max_bytes: 1000, wait_ms: 500 };
+    let read = Read { items, min_bytes: 1, max_bytes: 1000, wait_ms: 500, replicas: None };
     let request_id = broker.start(conn(9), ReadRequest::Batches(read));
     broker.advance(std::time::Duration::from_millis(501));
     assert!(broker.sink.replies.contains_key(&request_id), "the fetch timed out");

@@ -205,6 +205,7 @@ fn read(wait_ms: u64) -> Request {
         min_bytes: 1,
         max_bytes: 1000,
         wait_ms,
+        replicas: None,
     }))
 }
 

@@ -144,7 +144,8 @@ fn spool_is_hidden_from_all_clients() {
             offset: 0,
             max_bytes: 10,
         };
-        let read = Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0 };
+        let read =
+            Read { items: vec![item], min_bytes: 0, max_bytes: 10, wait_ms: 0, replicas: None };
         let Some(Reply::Read(outcomes)) = broker.request(requester, ReadRequest::Batches(read))
         else {
             panic!("expected a fetch reply")

@@ -300,8 +300,13 @@ fn waiting_reader_gets_no_record_before_its_worker_learns_of_a_revocation() {
         offset: 0,
         max_bytes: 1000,
     };
-    let read =
-        broker_api::Read { items: vec![item], min_bytes: 1, max_bytes: 1000, wait_ms: 60_000 };
+    let read = broker_api::Read {
+        items: vec![item],
+        min_bytes: 1,
+        max_bytes: 1000,
+        wait_ms: 60_000,
+        replicas: None,
+    };
     for request in [tail("#", at(0)), ReadRequest::Batches(read).into()] {
         let (mut broker, ada) = setup_as_ada(&["allow consume stream t"]);
         declare(&mut broker, "t", "t/#", Retention::default());

@@ -151,7 +151,8 @@ impl Run {
     fn fetch(&mut self, view: &str, partition: u32, offset: u64) -> Option<Reply> {
         let isolation = Isolation::Committed;
         let item = ReadItem { isolation, stream: name(view), partition, offset, max_bytes: 1 };
-        let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms: 0 };
+        let read =
+            Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms: 0, replicas: None };
         self.broker.request(conn(9), ReadRequest::Batches(read))
     }
 

@@ -211,6 +211,7 @@ fn delayed_fetch_waits_for_min_bytes_unless_max_bytes_is_reached() {
             min_bytes: 20_000,
             max_bytes,
             wait_ms: 10_000,
+            replicas: None,
         }))
     };
     let request_id = broker.start(conn(9), read(1 << 20));
@@ -242,7 +243,7 @@ fn view_of_rare_subject_is_read_in_bounded_steps() {
     };
     let items = vec![item];
     let max_bytes = 1 << 20;
-    let read = Read { items, min_bytes: 10_000, max_bytes, wait_ms: 10_000 };
+    let read = Read { items, min_bytes: 10_000, max_bytes, wait_ms: 10_000, replicas: None };
     let found = records(broker.request(conn(9), ReadRequest::Batches(read)));
     assert!((10..20).contains(&found.len()), "{}", found.len());
     assert_eq!(visible(&mut broker, "s.rare").len(), 20);

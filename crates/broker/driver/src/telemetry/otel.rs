@@ -581,6 +581,7 @@ mod tests {
                 end: 3,
                 start: 0,
                 batches,
+                replica: None,
             };
             tracing.read("x", &[outcome], |_| Some(Bytes::from_static(b"t")));
         };

@@ -25,7 +25,7 @@ use tokio::sync::mpsc;
 
 use crate::broker_access::BrokerApi;
 use crate::shard_connection_state::{
-    PeerDial, ProxyCommand, Quorum, ShardConnectionCommand, ShardConnectionReports,
+    PeerDial, ProxyCommand, Quorum, ReplicaAccess, ShardConnectionCommand, ShardConnectionReports,
     ShardConnectionStats,
 };
 use crate::transport::listener::ListenerInfo;
@@ -375,6 +375,12 @@ impl<R: BrokerApi> Worker<R> {
             ShardConnectionCommand::EnableDirect(node, dialer) => {
                 shard_conns.dialer = Some(dialer);
                 router.enable_direct_routes(&node);
+            }
+            ShardConnectionCommand::EnableReplicaReads(ReplicaAccess(replicas, post)) => {
+                router.enable_replica_reads(replicas, post);
+            }
+            ShardConnectionCommand::ReplicaWakeup(wakeup) => {
+                router.on_replica_wakeup(self.now, wakeup, &mut self.table);
             }
             ShardConnectionCommand::Leader(leader) => router.set_leader(shard, &leader),
             ShardConnectionCommand::ExtendWait => router.extend_wait(self.now, shard),

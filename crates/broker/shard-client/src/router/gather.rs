@@ -110,7 +110,7 @@ impl ShardRouter {
         conn: ConnId,
         id: RequestId,
         hops: u8,
-        read: Read,
+        mut read: Read,
     ) {
         let Some(connection) = self.connections.get_known(conn) else { return };
         let tenant = connection.tenant();
@@ -120,6 +120,9 @@ impl ShardRouter {
             placed.and_then(|placed| placed.shard(item.partition)).unwrap_or(home)
         };
         let shards: Vec<_> = read.items.iter().map(shard_of).collect();
+        if read.replicas.is_some() {
+            self.prepare_replica_read(cx.now, (conn, id), &mut read, &shards);
+        }
 
         let first = shards.first().copied().unwrap_or(home);
         if shards.iter().all(|shard| *shard == first) {
@@ -409,7 +412,7 @@ impl ShardRouter {
             }
             Merge::Usage(page) => split::merge_usage(page, replies_of(parts).collect()),
         };
-        self.paths.emit(cx, conn, Output::Reply(id, reply));
+        self.reply_to_session(cx, conn, id, reply);
     }
 
     /// Answers a barrier whose parts have replied. Repeats it instead if an earlier request has

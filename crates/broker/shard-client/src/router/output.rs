@@ -153,7 +153,7 @@ impl ShardRouter {
                 self.paths.emit(cx, conn, Output::Notice(Notice::PublishDenied(*to)));
             }
             Waiter::None | Waiter::Unacknowledged(_) => {}
-            Waiter::Session(id) => self.paths.emit(cx, conn, Output::Reply(id, reply)),
+            Waiter::Session(id) => self.reply_to_session(cx, conn, id, reply),
             Waiter::Repeated(id) => {
                 // Report every error as an unknown outcome, because the first attempt may have
                 // succeeded.

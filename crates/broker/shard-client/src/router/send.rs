@@ -524,6 +524,7 @@ impl ShardRouter {
         self.remove_direct_state(cx, conn);
         // Flush again, because closing a direct route can have queued another request.
         self.flush_last_requests(cx, conn);
+        self.end_replica_reads(cx, conn);
 
         // The connection can have been refused, and then it was never registered.
         let Some(mut connection) = self.connections.remove(conn) else { return };

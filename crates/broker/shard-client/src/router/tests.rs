@@ -23,6 +23,8 @@ use crate::framing::{FrameReader, Target, decode, write_frame};
 use crate::tests::{Worker, subscribe};
 use crate::{Client, Output, ShardConnectionError, ShardConnectionId, ShardRouter};
 
+mod replica_reads;
+
 const SHARDS: u16 = 3;
 
 struct NoEvents;
@@ -207,6 +209,7 @@ fn read(max_bytes: usize) -> Request {
         min_bytes: 1,
         max_bytes,
         wait_ms: 9_000,
+        replicas: None,
     }))
 }
 
@@ -222,6 +225,7 @@ fn outcome(partition: u32, sizes: &[usize]) -> Reply {
         unstable: 0,
         start: 0,
         batches,
+        replica: None,
     }])
 }
 

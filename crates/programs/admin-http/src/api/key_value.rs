@@ -118,7 +118,14 @@ impl KeyValueStore {
         let stream = self.stream();
         let isolation = Isolation::Committed;
         let item = ReadItem { stream, partition: 0, offset, isolation, max_bytes: 1 };
-        self.read_batches(Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms }).await
+        self.read_batches(Read {
+            items: vec![item],
+            min_bytes: 1,
+            max_bytes: 1,
+            wait_ms,
+            replicas: None,
+        })
+        .await
     }
 
     async fn read_batches(&self, read: Read) -> ApiResult<()> {

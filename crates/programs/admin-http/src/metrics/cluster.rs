@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use broker::Fallback;
 use cluster::ClusterState;
 
 use super::encoder::MetricsEncoder;
@@ -45,6 +46,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     encode_traffic(out, front)?;
     encode_cross_zone_bytes(out, front)?;
     encode_direct_routes(out, front)?;
+    encode_replica_reads(out, front)?;
     super::shards::encode(out, front, &view)
 }
 
@@ -122,4 +124,18 @@ fn encode_direct_routes(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> f
     out.counter("cluster_direct_routes_opened_total", help, links.direct_routes_opened)?;
     let help = "Live messages that publishers on this node have sent on direct routes.";
     out.counter("cluster_direct_messages_total", help, links.direct_messages)
+}
+
+/// Emits the counters of the fetches that read the followers on this node.
+fn encode_replica_reads(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
+    let replicas = &front.shards.replicas;
+    let help = "Bytes that Kafka consumers in this zone have read from the followers on this node.";
+    out.counter("cluster_replica_read_bytes_total", help, replicas.read_bytes())?;
+
+    let help = "Fetches that got their records from the leader instead of a follower on this node.";
+    let mut family = out.counters("cluster_replica_read_fallbacks_total", help)?;
+    for reason in Fallback::ALL {
+        family.sample(&[("reason", reason.label())], replicas.fallbacks(reason))?;
+    }
+    Ok(())
 }

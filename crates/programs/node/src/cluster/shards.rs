@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWrite
 use std::time::Duration;
 
 use admin_api::{Cause, ObjectRef};
-use broker::Tenants;
+use broker::{LocalReplicas, Tenants};
 use cluster::{ClusterView, ShardLoad};
 use driver::ShardConnections;
 use storage::Engine;
@@ -22,6 +22,8 @@ pub struct Shards {
     /// The engines of the shards that this node leads.
     engines: RwLock<BTreeMap<u16, Arc<dyn Engine>>>,
     kernels: RwLock<BTreeMap<u16, Arc<Tenants>>>,
+    /// The replicas from which clients in this node's zone read.
+    pub replicas: Arc<LocalReplicas>,
     /// Set if the cluster has a standby cluster.
     pub primary: OnceLock<Arc<standby::Primary>>,
     /// The object tiers of the shards, and the store of their backups.
@@ -47,8 +49,9 @@ fn replace<T>(lock: &RwLock<BTreeMap<u16, T>>, shard: u16, value: Option<T>) {
 
 impl Shards {
     /// Creates the empty lists of a node.
-    pub fn new(stores: Arc<ObjectStorage>) -> Self {
+    pub fn new(stores: Arc<ObjectStorage>, replicas: LocalReplicas) -> Self {
         Self {
+            replicas: Arc::new(replicas),
             shard_conns: RwLock::default(),
             engines: RwLock::default(),
             kernels: RwLock::default(),

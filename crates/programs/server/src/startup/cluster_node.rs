@@ -188,6 +188,7 @@ fn serve(
     connect_to_nodes(server, &node, &meta_shard_conns);
 
     let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
+    front.shard_conns.enable_replica_reads(&front.shards.replicas);
     shard_connections::accept(&node, front.shards.clone());
     backup::accept(&node, front.shards.clone());
     if let Some(primary_role) = primary_role {

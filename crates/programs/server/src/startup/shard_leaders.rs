@@ -65,6 +65,10 @@ impl<'a> ShardLeaders<'a> {
     {
         let LeaderParts { server, front, .. } = &self.parts;
         let local = front.node.data_replicas();
+        for (shard, replica) in &local {
+            front.shards.replicas.insert(ShardId(*shard), Arc::downgrade(replica) as _);
+        }
+
         for id in view.shards.iter().filter(|shard| shard.is_active).map(|shard| shard.id) {
             if front.shards.shard_conns(id).is_none() {
                 let shard_conns = front.shard_conns.add_shard(ShardId(id)).shard_conns;

@@ -9,6 +9,7 @@ mod groups;
 mod hostile;
 mod order;
 mod producers;
+mod read_replicas;
 mod records;
 mod security;
 mod topics;

@@ -149,6 +149,9 @@ impl TenantDispatcher {
                     handle.read_handler().end_read(cx, conn, read)
                 });
             }
+            ShardRequest::CountFetched { records, bytes } => {
+                self.handle(conn).broker.shared.counters.add_fetched_elsewhere(records, bytes);
+            }
             ShardRequest::Direct(request) => {
                 let tenant = self.tenant_of(conn);
                 self.in_tenant(now, tenant, sink, |handle, cx| {

@@ -67,6 +67,10 @@ impl Engine for ColdEngine {
         self.inner.export(log, request)
     }
 
+    fn applied_index(&self) -> Option<u64> {
+        self.inner.applied_index()
+    }
+
     fn damage(&self) -> Vec<Damage> {
         self.inner.damage()
     }

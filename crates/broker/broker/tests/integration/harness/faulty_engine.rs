@@ -12,6 +12,9 @@ use storage::{
 
 use crate::harness::memory;
 
+/// The Raft index that a [`FaultyEngine`] reports.
+pub const APPLIED_INDEX: u64 = 7;
+
 /// An in-memory engine with injectable faults.
 #[derive(Debug, Default)]
 pub struct FaultyEngine {
@@ -167,6 +170,10 @@ impl Engine for FaultyEngine {
     }
 
     delegate_lookups!();
+
+    fn applied_index(&self) -> Option<u64> {
+        Some(APPLIED_INDEX)
+    }
 
     fn export(
         &self,

@@ -92,7 +92,7 @@ pub(super) async fn open_partition(
         max_bytes: 1,
     };
     let wait_ms = wait_ms.min(WAIT_MAX);
-    let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms };
+    let read = Read { items: vec![item], min_bytes: 1, max_bytes: 1, wait_ms, replicas: None };
     let outcomes = cx.request(Call::read(read)).await.map_err(name_partition)?;
     let read_error = outcomes.into_iter().find_map(|outcome| outcome.error);
     match read_error {

@@ -71,6 +71,7 @@ fn read_outcome(item: &broker_api::ReadItem, sampler: &mut Sampler) -> ReadOutco
         end: sampler.bits(),
         start: 0,
         batches: vec![batch(4, 10), batch(0, 5000)],
+        replica: None,
     }
 }
 

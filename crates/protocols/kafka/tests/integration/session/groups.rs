@@ -182,7 +182,16 @@ fn allow_reads(client: &mut TestClient) {
     let outcome = |ReadItem { stream, partition, .. }| {
         let error = Some(RequestError::NotFound);
         let batches = Vec::new();
-        ReadOutcome { stream, partition, error, end: 0, unstable: 0, start: 0, batches }
+        ReadOutcome {
+            stream,
+            partition,
+            error,
+            end: 0,
+            unstable: 0,
+            start: 0,
+            batches,
+            replica: None,
+        }
     };
     let outcomes = read.items.into_iter().map(outcome).collect();
     client.reply(token.unwrap(), Reply::Read(outcomes)).unwrap();

@@ -270,6 +270,7 @@ fn outcome(batches: Vec<Bytes>) -> ReadOutcome {
         end: 12,
         start: 3,
         batches,
+        replica: None,
     }
 }
 
@@ -285,7 +286,7 @@ fn fetch_submits_one_read_for_all_partitions() {
     let (token, Request::Read(ReadRequest::Batches(read))) = client.take_request() else {
         panic!()
     };
-    let Read { items, min_bytes, max_bytes, wait_ms } = read;
+    let Read { items, min_bytes, max_bytes, wait_ms, replicas: _ } = read;
     assert_eq!((min_bytes, max_bytes, wait_ms), (1, 50 << 20, 500));
     let partitions: Vec<_> = items.iter().map(|it| (it.partition, it.offset)).collect();
     assert_eq!(partitions, [(0, 10), (1, 10)]);

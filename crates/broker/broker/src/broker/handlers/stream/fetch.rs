@@ -10,12 +10,15 @@
 //! The stable end of a partition is Kafka's last stable offset. The offsets from there to the high
 //! watermark are unstable: they are in or after an open transaction. A view presents some subjects
 //! of a log as a partition, and is promoted when a new stream takes over its subject.
+//!
+//! A fetch for a replica takes the same steps, but gets a permit or a redirect in place of the
+//! records of a stream (ADR 177).
 
 use std::time::Duration;
 
 use broker_api::{
-    ConnId, Isolation, Limit, Read, ReadItem, ReadOutcome, Reply, RequestError, RequestId,
-    StreamRef,
+    ConnId, Limit, Read, ReadItem, ReadOutcome, ReadPermit, ReplicaOutcome, Reply, RequestError,
+    RequestId, StreamRef,
 };
 use bytes::Bytes;
 use catalog::Catalog;
@@ -40,7 +43,12 @@ use crate::partitions::WokenReaders;
 use crate::request_context::RequestContext;
 use crate::shared::SharedState;
 use crate::streams::StreamEvent;
-use crate::streams::delayed_fetch::{DelayedFetch, FetchResult, fetch_memory};
+use crate::streams::batches::{
+    engine_isolation, fit_batches, item_bytes_max, readable_end, reply_bytes_max,
+};
+use crate::streams::delayed_fetch::{
+    DelayedFetch, FetchContent, FetchReply, FetchResult, fetch_memory,
+};
 use crate::streams::gate::{self, Access, Permit};
 use crate::streams::reader::PartitionReader;
 use crate::streams::registry::{
@@ -53,10 +61,6 @@ use crate::streams::view_sweep::create_histories;
 const FETCHES_PER_COMMIT: usize = 32;
 /// Maximum number of partitions per fetch.
 const ITEMS_MAX: usize = 100_000;
-/// Maximum size of one reply in bytes, regardless of the request.
-const READ_BYTES_MAX: usize = 16 << 20;
-/// Maximum size of one reply as a percentage of the memory budget. A reply always has one batch.
-const READ_SHARE: u64 = 3;
 /// The time for which a fetch without a maximum wait waits for the object store, in milliseconds.
 const STORE_WAIT_MS: u64 = 500;
 /// The longest time for which a fetch waits, in milliseconds.
@@ -145,9 +149,10 @@ impl ReadHandler<'_> {
             prepare_views(cx, &items);
         }
 
-        let max_bytes = read.max_bytes.min(cx.budget().share(READ_SHARE, READ_BYTES_MAX));
+        let max_bytes = reply_bytes_max(cx.budget(), read.max_bytes);
+        let wanted = FetchReply { max_bytes, content: FetchContent::of(&read, &cx.shared.shards) };
         // The result is incomplete if records are not resident and need a load from storage.
-        let first_read = read_partitions(self.broker, &items, max_bytes);
+        let first_read = read_partitions(self.broker, &items, wanted);
         if !first_read.is_incomplete()
             && (read.wait_ms == 0 || first_read.is_enough(read.min_bytes))
         {
@@ -159,14 +164,14 @@ impl ReadHandler<'_> {
         if guard.admission().admit(cx, Lifetime::Connection, fetch_memory(&items)).is_err() {
             drop(guard);
             if first_read.is_incomplete() {
-                self.load_and_reply(cx, reply_to, items, max_bytes);
+                self.load_and_reply(cx, reply_to, items, wanted);
             } else {
                 cx.reply(reply_to, read_reply(self.broker, first_read));
             }
             return;
         }
 
-        let id = register_fetch(cx, &mut guard, conn, request_id, &read, items, max_bytes);
+        let id = register_fetch(cx, &mut guard, conn, request_id, &read, items, wanted);
         if first_read.is_incomplete() {
             drop(guard);
             self.load_fetch(cx, id);
@@ -219,13 +224,13 @@ impl ReadHandler<'_> {
         cx: &mut RequestContext<'_>,
         reply_to: ReplyTo,
         items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
-        max_bytes: usize,
+        wanted: FetchReply,
     ) {
         let broker = self.broker.clone();
-        let bytes = reply_bytes(&items, max_bytes);
+        let bytes = reply_bytes(&items, wanted.max_bytes);
         cx.load_for(reply_to, bytes + fetch_memory(&items), move |_, _| {
             let must_wait = true;
-            let result = load_partitions(&broker, &items, max_bytes, must_wait);
+            let result = load_partitions(&broker, &items, wanted, must_wait);
             let reply = read_reply(&broker, result);
             EventKind::Reply { reply_to, reply }
         });
@@ -262,13 +267,13 @@ impl ReadHandler<'_> {
     /// Reads the partitions of a delayed fetch, and replies if they have enough records.
     pub(crate) fn try_complete_fetch(&self, cx: &mut RequestContext<'_>, id: u64) {
         loop {
-            let (items, max_bytes) = {
+            let (items, wanted) = {
                 let mut state = self.broker.lock();
                 // The fetch has ended, or its running load will continue it.
                 let Some(fetch) = state.fetches.begin_attempt(id) else { return };
-                (fetch.items.clone(), fetch.max_bytes)
+                (fetch.items.clone(), fetch.wanted)
             };
-            let result = read_partitions(self.broker, &items, max_bytes);
+            let result = read_partitions(self.broker, &items, wanted);
             if result.is_incomplete() {
                 return self.load_fetch(cx, id);
             }
@@ -327,7 +332,7 @@ impl ReadHandler<'_> {
         let items = fetch.items.into_iter().map(|(item, _)| item).collect();
         let items = self.sources(cx, fetch.conn, items);
         cx.permissions = of_requester;
-        let result = read_partitions(self.broker, &items, fetch.max_bytes);
+        let result = read_partitions(self.broker, &items, fetch.wanted);
         cx.sink.reply(fetch.conn, fetch.request_id, read_reply(self.broker, result));
     }
 
@@ -338,17 +343,17 @@ impl ReadHandler<'_> {
             let mut state = self.broker.lock();
             // The fetch can have ended while the lock was released.
             let Some(fetch) = state.fetches.set_loading(id, true) else { return };
-            reply_bytes(&fetch.items, fetch.max_bytes)
+            reply_bytes(&fetch.items, fetch.wanted.max_bytes)
         };
 
         let broker = self.broker.clone();
         cx.load(bytes, move |_, _| {
             // The client may have disconnected while the load was waiting.
             let fetch = broker.lock().fetches.get(id).map(|fetch| {
-                (fetch.items.clone(), fetch.max_bytes, fetch.download_rounds >= DOWNLOAD_ROUNDS_MAX)
+                (fetch.items.clone(), fetch.wanted, fetch.download_rounds >= DOWNLOAD_ROUNDS_MAX)
             });
-            let result = fetch.map(|(items, max_bytes, must_wait)| {
-                load_partitions(&broker, &items, max_bytes, must_wait)
+            let result = fetch.map(|(items, wanted, must_wait)| {
+                load_partitions(&broker, &items, wanted, must_wait)
             });
             StreamEvent::FetchLoaded(id, result.unwrap_or_default())
         });
@@ -515,15 +520,15 @@ fn log_ends(engine: &dyn Engine, items: &FetchItems) -> u64 {
 fn load_partitions(
     broker: &TenantBroker,
     items: &FetchItems,
-    max_bytes: usize,
+    wanted: FetchReply,
     must_wait: bool,
 ) -> FetchResult {
     let (mut result, downloads) =
-        Downloads::collect(max_bytes.max(1), || read_partitions(broker, items, max_bytes));
+        Downloads::collect(wanted.max_bytes.max(1), || read_partitions(broker, items, wanted));
     let Some(missing) = result.first_missing else { return result };
 
     if must_wait && result.bytes == 0 {
-        let mut awaited = read_partitions(broker, &items[missing..=missing], max_bytes);
+        let mut awaited = read_partitions(broker, &items[missing..=missing], wanted);
         result.outcomes[missing..=missing].swap_with_slice(&mut awaited.outcomes);
         result.bytes = awaited.bytes;
     }
@@ -552,7 +557,7 @@ fn register_fetch(
     request_id: RequestId,
     read: &Read,
     items: Vec<(ReadItem, Result<PartitionSource, RequestError>)>,
-    max_bytes: usize,
+    wanted: FetchReply,
 ) -> u64 {
     let TenantState { fetches, timers, .. } = state;
     let waits_only_for_load = read.wait_ms == 0;
@@ -560,7 +565,7 @@ fn register_fetch(
     let deadline = cx.now.instant + Duration::from_millis(wait_ms);
     let min_bytes = read.min_bytes.max(1);
 
-    let id = fetches.delay(cx, timers, conn, request_id, items, min_bytes, max_bytes, deadline);
+    let id = fetches.delay(cx, timers, conn, request_id, items, min_bytes, wanted, deadline);
     if waits_only_for_load {
         // An expired fetch replies with its next complete read, however little that finds.
         fetches.expire(id);
@@ -586,16 +591,18 @@ fn end_first_attempt(
     state.fetches.end_attempt(id, first_read.bytes)
 }
 
-/// Reads the partitions of a fetch in order, which share `max_bytes`.
-fn read_partitions(broker: &TenantBroker, items: &FetchItems, max_bytes: usize) -> FetchResult {
+/// Reads the partitions of a fetch in order, which share the size limit of the reply.
+fn read_partitions(broker: &TenantBroker, items: &FetchItems, wanted: FetchReply) -> FetchResult {
     let mut result = FetchResult::default();
     for (index, (item, source)) in items.iter().enumerate() {
-        let max_len = partition_bytes_max(&result, item, max_bytes);
-        let (mut outcome, mut is_complete) = read_item(broker, item, source, max_len, &mut result);
+        let max_len = partition_bytes_max(&result, item, wanted.max_bytes);
+        let (mut outcome, mut is_complete) =
+            read_item(broker, item, source, max_len, wanted.content, &mut result);
         // Discard the records if the partition has moved to another shard meanwhile. The newest
         // records of this log then get other offsets there.
         if source.as_ref().is_ok_and(|source| !broker.shared.shards.serves(source.log())) {
             outcome.batches.clear();
+            outcome.replica = None;
             outcome.error = Some(RequestError::ShardUnavailable);
             // The error is the answer, so the read need not be repeated on a reader thread.
             is_complete = true;
@@ -603,7 +610,8 @@ fn read_partitions(broker: &TenantBroker, items: &FetchItems, max_bytes: usize) 
 
         if is_complete {
             // After an error, or with more records than fit, the fetch has no reason to wait.
-            result.is_final |= outcome.error.is_some() || has_more(item, &outcome);
+            result.is_final |=
+                outcome.error.is_some() || (has_more(item, &outcome) && outcome.replica.is_none());
         } else {
             result.first_missing.get_or_insert(index);
         }
@@ -620,11 +628,7 @@ fn partition_bytes_max(earlier: &FetchResult, item: &ReadItem, max_bytes: usize)
         // An earlier partition needs the disk, so a reader thread will repeat the whole fetch.
         return 0;
     }
-    if earlier.bytes == 0 {
-        // The first partition with records returns a batch even if the limits are zero.
-        return max_bytes.min(item.max_bytes).max(1);
-    }
-    max_bytes.saturating_sub(earlier.bytes).min(item.max_bytes)
+    item_bytes_max(item, earlier.bytes, max_bytes)
 }
 
 /// Returns `true` if a partition has records after the ones that were read.
@@ -632,14 +636,6 @@ fn has_more(item: &ReadItem, outcome: &ReadOutcome) -> bool {
     let last = outcome.batches.last().and_then(|batch| BatchHeader::decode(batch).ok());
     last.map_or(item.offset.max(outcome.start), |last| last.last() + 1)
         < readable_end(item, outcome)
-}
-
-/// Returns the offset before which a read ends at its isolation level.
-fn readable_end(item: &ReadItem, outcome: &ReadOutcome) -> u64 {
-    match item.isolation {
-        Isolation::Committed => outcome.end,
-        Isolation::Uncommitted => outcome.end + outcome.unstable,
-    }
 }
 
 /// Reads the batches of a partition that its reader's isolation level allows.
@@ -650,10 +646,7 @@ fn read_batches(
     from: u64,
     max_bytes: usize,
 ) -> Result<Vec<Bytes>, ReadError> {
-    let isolation = match item.isolation {
-        Isolation::Committed => storage::Isolation::CommittedWithMarkers,
-        Isolation::Uncommitted => storage::Isolation::Uncommitted,
-    };
+    let isolation = engine_isolation(item);
     match source.whole_log(from).map(|log| engine.read_isolated(log, from, max_bytes, isolation)) {
         Some(Ok(batches)) => Ok(batches.into_iter().map(|batch| batch.bytes).collect()),
         None | Some(Err(ReadError::OutOfRange { .. })) => source.read(engine, from, max_bytes),
@@ -668,6 +661,7 @@ fn read_item(
     item: &ReadItem,
     source: &Result<PartitionSource, RequestError>,
     max_len: usize,
+    content: FetchContent,
     result: &mut FetchResult,
 ) -> (ReadOutcome, bool) {
     let engine = &*broker.shared.engine;
@@ -679,6 +673,7 @@ fn read_item(
         end: 0,
         start: 0,
         batches: Vec::new(),
+        replica: None,
     };
     let source = match source {
         Ok(source) => source,
@@ -713,6 +708,21 @@ fn read_item(
         outcome.end = stable_end.max(item.offset.min(log_end));
     }
 
+    // The leader itself answers a reader that is out of range, or before a gap.
+    if content != FetchContent::Records
+        && let PartitionSource::Log(log) = source
+        && (first..=high_watermark).contains(&item.offset)
+    {
+        outcome.replica = match content {
+            FetchContent::Permits => grant_permit(broker, item, *log, &outcome, max_len, result),
+            FetchContent::Redirects => Some(redirect(broker, result)),
+            FetchContent::Records => None,
+        };
+        if outcome.replica.is_some() {
+            return (outcome, true);
+        }
+    }
+
     let starts_reply = result.bytes == 0;
     let mut is_resident =
         read_within_bounds(broker, item, source, first, max_len, starts_reply, &mut outcome);
@@ -723,6 +733,43 @@ fn read_item(
         is_resident = check_start_of_view(engine, item, source, &mut outcome);
     }
     (outcome, is_resident)
+}
+
+/// Returns the answer that sends a reader to another node. It must not wait for records.
+#[cold]
+fn redirect(broker: &TenantBroker, result: &mut FetchResult) -> Box<ReplicaOutcome> {
+    result.is_final = true;
+    Box::new(ReplicaOutcome::Redirect(broker.shared.shards.own()))
+}
+
+/// Returns a permit if the partition has records to read, and adds their size to `result`. That is an
+/// estimate from the log's average, because the leader reads no record.
+#[inline(never)]
+fn grant_permit(
+    broker: &TenantBroker,
+    item: &ReadItem,
+    log: LogId,
+    outcome: &ReadOutcome,
+    max_len: usize,
+    result: &mut FetchResult,
+) -> Option<Box<ReplicaOutcome>> {
+    let offsets = readable_end(item, outcome).saturating_sub(item.offset);
+    if offsets == 0 || max_len == 0 {
+        return None;
+    }
+
+    let engine = &*broker.shared.engine;
+    let bounds = engine.bounds(log)?;
+    // The index is read after the offsets of the outcome, so that it covers them.
+    let index = engine.applied_index()?;
+    let record_bytes = bounds.bytes.div_ceil(bounds.records.max(1)).max(1);
+    let bytes = usize::try_from(offsets.saturating_mul(record_bytes)).unwrap_or(usize::MAX);
+    result.bytes += bytes.min(max_len);
+    result.is_final |= bytes > max_len;
+
+    let shard = broker.shared.shards.own();
+    let permit = ReadPermit { shard, log: engine.shared_log(log).0, index };
+    Some(Box::new(ReplicaOutcome::Permit(permit)))
 }
 
 /// Replaces the batches of an outcome by an error if the view has lost a record that the reader has
@@ -860,39 +907,4 @@ fn gap_before_first(
     } else {
         None
     }
-}
-
-/// Keeps the batches that fit into `max_len` bytes, without their records below `deleted_below`.
-/// The first batch of a reply is kept whatever its size, so that the reader makes progress.
-#[inline]
-fn fit_batches(
-    batches: &mut Vec<Bytes>,
-    max_len: usize,
-    starts_reply: bool,
-    deleted_below: Option<u64>,
-) {
-    let mut bytes = 0;
-    let mut count = 0;
-    for batch in batches.iter_mut() {
-        let is_first_of_reply = starts_reply && bytes == 0;
-        if !is_first_of_reply && bytes + batch.len() > max_len {
-            break;
-        }
-        if let Some(start) = deleted_below {
-            *batch = trim_batch_start(batch.clone(), start);
-        }
-        bytes += batch.len();
-        count += 1;
-    }
-    batches.truncate(count);
-}
-
-/// Removes the records below `start` from a batch. A reader that asked for a lower offset would
-/// otherwise accept these deleted records.
-fn trim_batch_start(batch: Bytes, start: u64) -> Bytes {
-    if BatchHeader::decode(&batch).is_ok_and(|header| header.base >= start) {
-        return batch;
-    }
-    let rest = batch::without(&batch, |offset| offset < start).ok().flatten();
-    rest.unwrap_or(batch)
 }
