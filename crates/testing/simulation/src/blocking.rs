@@ -247,6 +247,7 @@ impl Engine for TurnTakingEngine {
             -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
         fn appended_since(log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;
         fn clock_ms() -> i64;
+        fn applied_index() -> Option<u64>;
         fn wall_ms() -> Option<i64>;
         fn clock_fault() -> Option<ClockFault>;
         fn damage() -> Vec<Damage>;

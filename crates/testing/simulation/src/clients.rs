@@ -12,6 +12,7 @@ mod mailboxes;
 mod mqtt;
 mod nats;
 pub(crate) mod pipelines;
+mod removals;
 mod transactions;
 
 use std::sync::Arc;
@@ -27,7 +28,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use crate::clock::timeout;
 use crate::network;
 use crate::services::{DOWNLOADED, UPLOADED};
-use crate::world::{CLIENT_PORT, NODES, Port, SITE_PORT, Sender, World};
+use crate::world::{CLIENT_PORT, NODES, PlantedFault, Port, SITE_PORT, Sender, World};
 
 /// The number of its own transient messages that a subscriber can miss in a row. Each of them takes
 /// another failover.
@@ -78,6 +79,9 @@ pub(crate) fn start(world: &World) {
     if has_classic(3) {
         spawn(nats::create_and_publish(client("jetstream"), nats::STREAM, nats::STREAM));
         spawn(kafka::consume(client("orders-reader"), kafka::Partition(nats::STREAM, 0)));
+    }
+    if world.planted.map_or_else(|| one_in(3), |fault| fault == PlantedFault::EarlyReplicaRead) {
+        spawn(removals::delete_and_read(client("remover")));
     }
     if world.planted.is_none() && has_classic(3) {
         spawn(amqp::publish(client("confirming")));

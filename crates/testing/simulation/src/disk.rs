@@ -186,7 +186,11 @@ impl RecordSink for SimulatedReplica {
 
 impl ReadableReplica for SimulatedReplica {
     fn applied_state(&self) -> Result<AppliedState, Unreadable> {
-        self.inner.applied_state()
+        let state = self.inner.applied_state()?;
+        Ok(match self.process.world.planted {
+            Some(PlantedFault::EarlyReplicaRead) => AppliedState { index: u64::MAX, ..state },
+            _ => state,
+        })
     }
 
     fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>) {

@@ -76,7 +76,9 @@ pub(crate) async fn inject_random(world: &World) {
         Some(PlantedFault::IgnoredEpochEnd | PlantedFault::UnconfirmedRead) => {
             world.choose(&[Fault::LeadershipTransfer, Fault::Isolation, Fault::Pause])
         }
-        Some(PlantedFault::LostRelayPosition) => Fault::LeadershipTransfer,
+        Some(PlantedFault::LostRelayPosition | PlantedFault::EarlyReplicaRead) => {
+            Fault::LeadershipTransfer
+        }
         None if world.below(2) == 0 => world.choose(&MILD),
         None => world.choose(&SEVERE),
     };

@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
-use broker::{BrokerEvent, KernelSlot, TenantEventSender, TenantId};
+use broker::{BrokerEvent, KernelSlot, LocalReplicas, TenantEventSender, TenantId};
 use broker_api::ShardId;
 use consensus::simulation;
 use driver::ExternalWorkers;
@@ -70,11 +70,13 @@ pub(crate) fn start(world: &World, node: usize) {
     let slots: Vec<_> = world.shards().map(slot).collect();
     let local_clients = workers.local.local_clients(&slots);
     let meta_clients = local_clients[0].clone();
+    let replicas = Arc::new(LocalReplicas::new(Arc::default(), Arc::default()));
     let running = Running {
         id: process.id,
         workers: workers.clone(),
         slots: slots.clone(),
         local_clients,
+        replicas: replicas.clone(),
         cluster_node: None,
     };
     process.machine(|machine| {
@@ -85,7 +87,7 @@ pub(crate) fn start(world: &World, node: usize) {
     let dispatch = async move { meta_clients.run().await };
     process.spawn(tasks::run_in(process.clone(), workers.clone(), dispatch));
     for (index, events) in (0..).zip(receivers) {
-        process.spawn(Worker::new(&process, index, &slots, workers.clone()).run(events));
+        process.spawn(Worker::new(&process, index, &slots, &replicas, workers.clone()).run(events));
     }
     process.spawn(tasks::run_on_machine(process.clone(), start_cluster_node(process.clone())));
 }
@@ -135,7 +137,12 @@ pub(crate) fn open_replica(
         replica.journal = Some(journal.clone());
         replica.tier = tier;
     });
-    Ok(Arc::new(SimulatedReplica::start(journal, process, shard)))
+
+    let replica = Arc::new(SimulatedReplica::start(journal, process, shard));
+    if let Some(local) = process.machine(|it| Some(it.running.as_ref()?.replicas.clone())) {
+        local.insert(shard, Arc::downgrade(&replica) as _);
+    }
+    Ok(replica)
 }
 
 /// Stops the Raft tasks of a replica that is no longer part of the world.

@@ -8,7 +8,7 @@ use cluster::{ClusterView, Node};
 use consensus::simulation::{elapsed, sleep};
 use consensus::{NodeId, Shard, ShardStatus};
 
-use crate::world::{NODES, Process, REPLICAS, SyncReports, World, node_at, node_name};
+use crate::world::{NODES, Process, REPLICAS, SyncReports, World, node_at, node_name, zone_name};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 /// The longest time from a leader's decision about the voters to the start of the change.
@@ -28,6 +28,8 @@ pub(crate) fn publish_topology(world: &World) {
     // Kafka's reassignments name a shard by its brokers.
     let broker = |node| ClusterNode {
         id: number(node),
+        name: node_name(node),
+        zone: Some(zone_name(node)),
         is_online: true,
         is_serving: true,
         endpoints: vec![NodeEndpoint {

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use broker::{ConnectionSink, KernelSlot};
+use broker::{ConnectionSink, Fallback, KernelSlot, LocalReplicas};
 use broker_api::{
     ConnId, Input, Node, Notice, Now, Outbox, Peer, Protocol, SYNC_SERVICE, Session, ShardId,
 };
@@ -81,6 +81,9 @@ pub(crate) struct Worker {
     available_at: PerShard<Duration>,
     /// The number of resumed connections that the report has.
     resumed: u64,
+    replicas: Arc<LocalReplicas>,
+    /// The bytes read from them and their fallbacks, as the last iteration has found them.
+    replica_counts: (u64, u64),
     now: Now,
 }
 
@@ -89,12 +92,18 @@ impl Worker {
         process: &Process,
         index: u16,
         slots: &[Arc<KernelSlot>],
+        replicas: &Arc<LocalReplicas>,
         workers: WorkerSenders,
     ) -> Self {
         let mut router = ShardRouter::new(index, slots[0].dispatcher(index), Arc::default());
         for (shard, slot) in process.world.shards().zip(slots).skip(1) {
             router.add_shard(shard, slot.dispatcher(index));
         }
+        let senders = workers.clone();
+        let post = Arc::new(move |wakeup| senders.send(index, WorkerEvent::Replica(wakeup)));
+        router.enable_replica_reads(replicas.clone(), post);
+
+        let settings = Node { name: node_name(process.node), ..kernel::settings(&process.world) };
         Self {
             process: process.clone(),
             index,
@@ -104,7 +113,9 @@ impl Worker {
             sink: Sink::new(index, workers.clone()),
             workers,
             protocols: kernel::protocols(),
-            settings: Arc::new(kernel::settings(&process.world)),
+            settings: Arc::new(settings),
+            replicas: replicas.clone(),
+            replica_counts: (0, 0),
             connections: BTreeMap::new(),
             shard_conns: BTreeMap::new(),
             leaderships: PerShard::default(),
@@ -144,6 +155,7 @@ impl Worker {
             self.process.world.shards().for_each(|shard| self.find_leader(shard));
             self.finish_iteration();
             self.record_outages();
+            self.record_replica_reads();
             // The driver writes to its sockets before it passes output to the other workers.
             self.allow_preemption().await;
             self.sink.flush();
@@ -166,6 +178,19 @@ impl Worker {
             if self.router.is_shard_available(shard) {
                 self.available_at[shard] = elapsed();
             }
+        }
+    }
+
+    fn record_replica_reads(&mut self) {
+        let fallbacks = Fallback::ALL.into_iter().map(|it| self.replicas.fallbacks(it)).sum();
+        let bytes = self.replicas.read_bytes();
+        let (bytes_before, fallbacks_before) =
+            std::mem::replace(&mut self.replica_counts, (bytes, fallbacks));
+        if bytes > bytes_before {
+            self.process.world.count("reads of followers");
+        }
+        if fallbacks > fallbacks_before {
+            self.process.world.count("fallbacks to the leader");
         }
     }
 
@@ -203,6 +228,7 @@ impl Worker {
             WorkerEvent::Broker(shard, tenant, event) => {
                 self.router.on_event(now, shard, (tenant, event), sink);
             }
+            WorkerEvent::Replica(wakeup) => self.router.on_replica_wakeup(now, wakeup, sink),
             WorkerEvent::FromLocalClients(input) => input.apply(now, &mut self.router, sink),
             WorkerEvent::Output(shard, conn, output) => {
                 self.process.world.count("outputs between workers");

@@ -81,6 +81,8 @@ pub enum PlantedFault {
     LostRelayPosition,
     /// ADR 65: a new leader counts the downtime that its own clock has measured.
     OwnDowntime,
+    /// ADR 177: a follower reads records before it has applied the index of their permit.
+    EarlyReplicaRead,
 }
 
 /// The meaning of a log entry for the rule that skips groups.
@@ -146,6 +148,7 @@ pub(crate) enum WorkerEvent {
     Output(ShardId, ConnId, Box<Output>),
     Epoch(ShardId, Option<Leadership>),
     Confirmed(ShardId, u64, bool),
+    Replica(shard_client::ReplicaWakeup),
     /// Starts a step of a handover. The worker drops the sender when it has completed the step.
     Handover(ShardId, shard_client::HandoverStep, UnboundedSender<()>),
     /// Starts the shutdown. The worker drops the sender when it has told all its sessions.
@@ -241,6 +244,8 @@ pub(crate) struct Running {
     pub(crate) slots: Vec<Arc<KernelSlot>>,
     /// The local clients of each slot.
     pub(crate) local_clients: Vec<Arc<LocalClients>>,
+    /// The replicas that the workers read.
+    pub(crate) replicas: Arc<broker::LocalReplicas>,
     /// Present once the replica of shard 0 has started.
     pub(crate) cluster_node: Option<cluster::Node>,
 }
@@ -437,7 +442,8 @@ impl World {
                 | PlantedFault::AppliedGap
                 | PlantedFault::IgnoredEpochEnd
                 | PlantedFault::UnconfirmedRead
-                | PlantedFault::OwnDowntime,
+                | PlantedFault::OwnDowntime
+                | PlantedFault::EarlyReplicaRead,
             ) => 1,
         };
         // The planted faults do not involve workers, and their tests run many seeds.
@@ -605,6 +611,11 @@ impl World {
 
 pub(crate) fn node_name(node: usize) -> String {
     format!("n{node}")
+}
+
+/// Returns the zone of a node as Kafka clients see it. The first and the last node share one.
+pub(crate) fn zone_name(node: usize) -> String {
+    format!("zone-{}", node % (NODES - 1))
 }
 
 /// Returns the node with a name, which is also its address.

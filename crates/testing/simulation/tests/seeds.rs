@@ -25,6 +25,10 @@ const COVERAGE: &[&str] = &[
     "failed uploads",
     "uploads without an answer",
     "downloads for fetches",
+    "redirects to replicas",
+    "reads of followers",
+    "fallbacks to the leader",
+    "fetches after a deletion",
     "deleted objects",
     "lost packets",
     "waits for a full link",
@@ -160,4 +164,11 @@ fn downtime_of_one_wrong_clock_is_detected() {
     let mut failures =
         (0..400).flat_map(|seed| run(seed, Some(PlantedFault::OwnDowntime)).failures);
     assert!(failures.any(|failure| failure.contains("ms early")));
+}
+
+#[test]
+fn replica_that_reads_before_it_has_applied_its_permit_is_detected() {
+    let mut failures =
+        (0..400).flat_map(|seed| run(seed, Some(PlantedFault::EarlyReplicaRead)).failures);
+    assert!(failures.any(|failure| failure.contains("after its deletion")));
 }

@@ -1,4 +1,5 @@
-//! Kafka clients. They use the oldest version of each request that is supported.
+//! Kafka clients. They use the oldest version of each request that is supported, and the oldest Fetch
+//! that names a rack.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,6 +12,7 @@ use storage::batch::{self, BatchHeader};
 use tokio::sync::Notify;
 
 use super::{Client, Socket, mqtt, nats, pipelines, transactions};
+use crate::world::{NODES, zone_name};
 
 pub(super) const TOPIC: &str = "log";
 pub(super) const LOG: Partition = Partition(TOPIC, 0);
@@ -18,7 +20,7 @@ const GROUP: &str = "group";
 
 /// The API keys, each with the version that the clients use.
 const PRODUCE: [i16; 2] = [0, 3];
-const FETCH: [i16; 2] = [1, 4];
+const FETCH: [i16; 2] = [1, 11];
 const LIST_OFFSETS: [i16; 2] = [2, 1];
 const METADATA: [i16; 2] = [3, 1];
 const OFFSET_COMMIT: [i16; 2] = [8, 2];
@@ -286,53 +288,94 @@ pub(super) async fn produce_idempotently(client: Client) {
     }
 }
 
-/// Reads the committed records of a partition from its start, and sometimes reads some again.
+/// Reads the committed records of a partition from its start, and sometimes reads some again. Half of
+/// its connections name a rack, and follow the preferred replica.
 pub(super) async fn consume(client: Client, partition: Partition) {
-    client.declare_reader(partition.subject(), true);
+    let world = &client.world;
+    let topic = partition.subject();
+    client.declare_reader(topic, true);
     let mut next = 0_u64;
+    let mut preferred = None;
     loop {
-        let mut socket = client.connect("kafka", None).await;
-        next = next.saturating_sub(client.world.below(6) as u64);
-        while fetch(&client, &mut socket, partition, &mut next).await.is_some() {
-            sleep(client.world.millis(0..2_000)).await;
+        let node = preferred.take().unwrap_or_else(|| world.below(NODES));
+        let Some(mut socket) = client.try_connect("kafka", Some(node)).await else { continue };
+        let other = world.below(NODES);
+        let zone_node = world.choose(&[None, None, None, Some(node), Some(node), Some(other)]);
+        next = next.saturating_sub(world.below(6) as u64);
+
+        while let Some(result) = fetch(&mut socket, partition, next, zone_node).await {
+            let fetched = match result {
+                Ok(fetched) => fetched,
+                Err(OFFSET_OUT_OF_RANGE) => {
+                    return client.fatal(format!("offset {next} of {topic} is out of range"));
+                }
+                Err(_) => break,
+            };
+            for (offset, value) in &fetched.records {
+                client.receive(topic, value, Some(*offset));
+            }
+            next = fetched.next;
+            preferred = fetched.preferred;
+            if preferred.is_some() {
+                world.count("redirects to replicas");
+                break;
+            }
+            sleep(world.millis(0..2_000)).await;
         }
     }
 }
 
-async fn fetch(
-    client: &Client,
+/// The answer to a fetch.
+pub(super) struct Fetched {
+    /// The offset and the value of each record.
+    pub(super) records: Vec<(u64, Bytes)>,
+    /// The offset of the next fetch.
+    next: u64,
+    /// The node from which the client should read.
+    preferred: Option<usize>,
+}
+
+/// Fetches from an offset, as a client in the zone of `zone_node` or as one without a rack. Returns the
+/// records or the error code.
+pub(super) async fn fetch(
     socket: &mut Socket,
     partition: Partition,
-    next: &mut u64,
-) -> Option<()> {
-    let topic = partition.subject();
+    offset: u64,
+    zone_node: Option<usize>,
+) -> Option<Result<Fetched, i16>> {
     let isolation = [u8::from(partition.0 == transactions::TOPIC)];
     let prefix = partition.encode();
     let limit = 1_000_000_i32.to_be_bytes();
     let wait_ms = 500_i32.to_be_bytes();
-    let offset = next.to_be_bytes();
-    let parts: [&[u8]; 8] =
-        [&MINUS_ONE_32, &wait_ms, &ONE, &limit, &isolation, &prefix, &offset, &limit];
-    let mut answer = call(socket, FETCH, &parts).await?.slice(4 + prefix.len()..);
+    let head = [&MINUS_ONE_32[..], &wait_ms, &ONE, &limit, &isolation].concat();
+    let position = [&MINUS_ONE_32[..], &offset.to_be_bytes(), &MINUS_ONE_64, &limit].concat();
+    let rack = string(&zone_node.map(zone_name).unwrap_or_default());
+    // The request has no session and forgets no topics.
+    let parts: [&[u8]; 7] = [&head, &[0; 4], &MINUS_ONE_32, &prefix, &position, &[0; 4], &rack];
+
+    // The throttle time, the error of the request and the session precede the topics.
+    let mut answer = call(socket, FETCH, &parts).await?.slice(10 + prefix.len()..);
     match answer.get_i16() {
         0 => {}
-        OFFSET_OUT_OF_RANGE => client.fatal(format!("offset {next} of {topic} is out of range")),
-        _ => return None,
+        code => return Some(Err(code)),
     }
-    // The high watermark, the last stable offset, no aborted transactions, and the length.
-    answer.advance(24);
+    // The high watermark, the last stable offset, the start offset and no aborted transactions.
+    answer.advance(28);
+    let preferred = usize::try_from(answer.get_i32() - 1).ok();
+    answer.advance(4);
+
+    let mut fetched = Fetched { records: Vec::new(), next: offset, preferred };
     while let Some(length) = batch::length(&answer).filter(|length| *length <= answer.len()) {
         let bytes = answer.split_to(length);
         let header = BatchHeader::decode(&bytes).expect("the server sends valid batches");
         if !header.is_control() {
             let records = batch::records(&bytes).expect("the server sends valid records");
-            for record in records {
-                client.receive(topic, &record.value.unwrap_or_default(), Some(record.offset));
-            }
+            let records = records.into_iter().map(|it| (it.offset, it.value.unwrap_or_default()));
+            fetched.records.extend(records);
         }
-        *next = header.last() + 1;
+        fetched.next = header.last() + 1;
     }
-    Some(())
+    Some(Ok(fetched))
 }
 
 /// Commits each offset once.

@@ -37,7 +37,7 @@ pub(super) fn send_request(socket: &Socket, subject: &str, id: u64, body: &str) 
 }
 
 /// Sends a request with a message id, and succeeds if its response is no error.
-async fn request(socket: &mut Socket, subject: &str, id: u64, body: &str) -> Option<()> {
+pub(super) async fn request(socket: &mut Socket, subject: &str, id: u64, body: &str) -> Option<()> {
     let response = exchange(socket, subject, id, body).await?;
     (!response.contains("\"error\"")).then_some(())
 }

@@ -12,7 +12,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 const USAGE: &str =
-    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--failovers|--tight|--transfers] [--break-rule 1|3|4|6|relay|clock]
+    "usage: simulate FIRST..END [--log] [--replay] [--standby|--services|--slow|--handovers|--failovers|--tight|--transfers] [--break-rule 1|3|4|6|relay|clock|replica]
 
   --log         print the history and the logs of the nodes
   --replay      run each seed twice and compare the reports
@@ -70,6 +70,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Option<Options> {
                     "6" => PlantedFault::UnconfirmedRead,
                     "relay" => PlantedFault::LostRelayPosition,
                     "clock" => PlantedFault::OwnDowntime,
+                    "replica" => PlantedFault::EarlyReplicaRead,
                     _ => return None,
                 });
             }
