@@ -58,7 +58,7 @@ BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || 
 
 TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
 CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
-FULL_STEPS := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg interop-cluster interop-shards build interop-release console-fleet bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
+FULL_STEPS := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg interop-cluster interop-shards interop-zones build interop-release console-fleet bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
@@ -187,6 +187,9 @@ interop-cluster: test-build clients ## clients: the protocol tests on three node
 
 interop-shards: ## clients: the same with three data shards, and more tests of streams
 	$(MAKE) interop-cluster DATA_SHARDS=3 CLUSTER_TESTS="$(SHARD_TESTS)"
+
+interop-zones: ## clients: the deny matrix and Kafka's transactions on three zones, with readers that use a follower
+	INTEROP_ZONES=1 $(MAKE) interop-cluster DATA_SHARDS=1 CLUSTER_TESTS="deny_matrix kafka_transactions"
 
 interop-release: build clients ## clients: the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)

@@ -12,6 +12,7 @@ from harness.ctl import Ctl
 from harness.s3 import S3, to_toml
 from harness.server import run_cli
 from harness.waiting import wait_until
+from harness.zones import READ_BYTES
 
 COUNT = 512
 
@@ -50,6 +51,23 @@ def test_kafka_admin_client_sees_the_tiers_of_all_shards(tmp_path):
         cluster.balance()
         kafka_tier.check_offsets_and_sizes(node, partitions=4, replicas=3)
         assert len({partition["shard"] for partition in Api(node).get("streams/events")["partition_details"]}) == 2
+
+
+@pytest.mark.slow
+def test_follower_downloads_the_records_for_a_consumer_in_its_zone(s3, tmp_path):
+    _, settings = s3.settings()
+    with cluster_in(tmp_path / "live", settings | tier.SMALL) as cluster:
+        leader = cluster.found(zones="abc").settle()
+        follower = cluster.others(leader)[0]
+        tier.create_stream(leader, "events")
+        tier.Writer(leader, "events").write(COUNT)
+        await_eviction(cluster)
+
+        before = tier.requests(follower, "get")
+        with contextlib.closing(tier.kafka_reader(leader, "events", rack=follower.settings["zone"])) as consumer:
+            tier.expect_records(consumer, range(COUNT))
+        assert tier.requests(follower, "get") > before
+        assert follower.metric(READ_BYTES) > COUNT * tier.RECORD_BYTES / 2
 
 
 def test_tier_and_backup_survive_failovers_and_restore_as_a_new_cluster(s3, tmp_path):

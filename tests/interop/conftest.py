@@ -7,7 +7,8 @@ With INTEROP_LOGIN=1 the server requires authentication, and a proxy adds creden
 
 With INTEROP_CLUSTER=1 each server is a cluster of three nodes, and consecutive connections go to different nodes.
 Tests with the marker `single_node` are then skipped. INTEROP_DATA_SHARDS=N gives each cluster N data shards,
-and with several it skips the tests with the marker `one_shard`.
+and with several it skips the tests with the marker `one_shard`. INTEROP_ZONES=1 puts each node into a zone, and Kafka's
+readers into that of a follower.
 """
 
 import os

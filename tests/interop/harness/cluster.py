@@ -15,6 +15,7 @@ from .auth_proxy import AuthProxy
 from .config import PROTOCOLS, ROCKETMQ, WORKERS
 from .server import HOST, Server, hold_port
 from .waiting import wait_until
+from .zones import HAS_ZONES
 
 SECRET = "a secret for tests, with more than 32 characters"
 ALL_ROLES = ("broker", "meta", "engine")
@@ -131,9 +132,12 @@ class Cluster:
             each.peers = [peer.cluster_address for peer in self.nodes if "meta" in peer.roles]
         return node
 
-    def found(self, count=3):
-        """Starts new nodes, initializes the first, and waits until all are in sync."""
-        for node in [self.add() for _ in range(count)]:
+    def found(self, count=3, zones=()):
+        """Starts new nodes, each in its one of `zones`, initializes the first, and waits until all are in sync."""
+        added = [self.add() for _ in range(count)]
+        for node, zone in zip(added, zones):
+            node.settings = node.settings | {"zone": zone}
+        for node in added:
             node.start()
         for node in self.nodes:
             wait_until(node.status, f"{node} serves its status", SETTLE_TIMEOUT, interval=0.05)
@@ -274,7 +278,7 @@ class BalancedCluster:
         self.cluster = Cluster(directory, host=HOST, workers=workers, settings=settings, **options)
         self.proxies = {}
         try:
-            self.leader = self.cluster.found().balance()
+            self.leader = self.cluster.found(zones="abc" if HAS_ZONES else ()).balance()
         except BaseException:
             self.close()
             raise

@@ -5,6 +5,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 
 from .kafka import RawClient, batch, create_topic, has_leaders, produce
 from .waiting import TIMEOUT, wait_until
+from .zones import ZoneReader
 
 # The defaults would add up to a second to each step of a test.
 FAST = {"reconnect.backoff.ms": 20, "reconnect.backoff.max.ms": 200, "retry.backoff.ms": 20, "log_level": 0}
@@ -61,7 +62,8 @@ def abort(client, topic, *values):
 def read_all(server, topic, isolation="read_committed", partition=0):
     """Returns the values of a partition, up to its end at this isolation level."""
     options = {"isolation.level": isolation, "group.id": "unused", "enable.auto.commit": False}
-    options |= {"enable.partition.eof": True, "fetch.wait.max.ms": 10}
+    zone = ZoneReader(server)
+    options |= {"enable.partition.eof": True, "fetch.wait.max.ms": 10, "client.rack": zone.rack}
     client = confluent_kafka.Consumer(settings(server, options))
     client.assign([confluent_kafka.TopicPartition(topic, partition, confluent_kafka.OFFSET_BEGINNING)])
     values = []
@@ -69,6 +71,8 @@ def read_all(server, topic, isolation="read_committed", partition=0):
         values.append(message.value())
     client.close()
     assert message.error().code() == confluent_kafka.KafkaError._PARTITION_EOF, message.error()
+    if values:
+        zone.assert_follower_was_read()
     return values
 
 

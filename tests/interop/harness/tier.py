@@ -117,10 +117,11 @@ class Writer:
         assert self.producer.flush(120) == 0 and not self.errors, self.errors[:3]
 
 
-def kafka_reader(server, topic, first=0):
+def kafka_reader(server, topic, first=0, rack=""):
     address = "{}:{}".format(*server.address("kafka"))
     options = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error", "log_level": 0}
-    consumer = confluent_kafka.Consumer({"bootstrap.servers": address, "fetch.queue.backoff.ms": 10} | options)
+    options |= {"fetch.queue.backoff.ms": 10, "client.rack": rack}
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": address} | options)
     consumer.assign([confluent_kafka.TopicPartition(topic, 0, first)])
     return consumer
 

@@ -24,6 +24,7 @@ from harness.mqtt_packets import PacketBuilder, packet, text
 from harness.probes import KafkaProbe, array_of_one
 from harness.server import HOST
 from harness.servers import IS_CLUSTER, start_server
+from harness.zones import ZoneReader
 
 PASSWORD = "a password for tests"
 ALLOW_ALL = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange")]
@@ -157,7 +158,10 @@ class Run(contextlib.ExitStack):
 
     @functools.cached_property
     def kafka(self):
-        client = KafkaProbe(self.server.address("kafka"), "eve", self.server.tokens["eve"])
+        return self.kafka_on(self.server)
+
+    def kafka_on(self, node):
+        client = KafkaProbe(node.address("kafka"), "eve", self.server.tokens["eve"])
         self.callback(client.wire.close)
         return client
 
@@ -285,26 +289,32 @@ def queue_group(run):
     return nats_receives(run, f"{run.prefix}.* workers")
 
 
-def kafka_receives(run, topic):
+def kafka_receives(run, topic, zone):
     """Starts a fetch that waits for the second record."""
     run.create_view()
-    partition = array_of_one(struct.pack(">iqi", 0, 1, 1000))
-    body = struct.pack(">iiiib", -1, 20_000, 1, 1000, 0) + array_of_one(text(topic) + partition)
-    request = struct.pack(">hhi", 1, 4, 7) + text("") + body
-    run.kafka.wire.send(struct.pack(">i", len(request)) + request)
+    # A redirect would end the wait, so a client with a rack starts on the node in its zone.
+    client = run.kafka_on(zone.follower or run.server)
+    partition = array_of_one(struct.pack(">iiqqi", 0, -1, 1, -1, 1000))
+    body = struct.pack(">iiiibii", -1, 20_000, 1, 1000, 0, 0, -1) + array_of_one(text(topic) + partition)
+    request = struct.pack(">hhi", 1, 11, 7) + text("") + body + struct.pack(">i", 0) + text(zone.rack)
+    client.wire.send(struct.pack(">i", len(request)) + request)
     run.established()
     run.admin.publish(run.subject)
-    return PAYLOAD in run.kafka.wire.read(int.from_bytes(run.kafka.wire.read(4), "big"))
+    return PAYLOAD in client.wire.read(int.from_bytes(client.wire.read(4), "big"))
 
 
 @path("kafka", "consume")
 def stream_fetch(run):
-    return kafka_receives(run, run.prefix)
+    zone = ZoneReader(run.server)
+    has_arrived = kafka_receives(run, run.prefix, zone)
+    if has_arrived:
+        zone.assert_follower_was_read()
+    return has_arrived
 
 
 @path("kafka", "consume")
 def view_fetch(run):
-    return kafka_receives(run, run.dotted)
+    return kafka_receives(run, run.dotted, ZoneReader(run.server))
 
 
 def amqp_gets(run, queue):
