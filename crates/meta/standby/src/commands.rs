@@ -32,6 +32,8 @@ pub struct Status {
     pub nodes: Vec<(String, Result<NodeStatus, String>)>,
     /// The first of these reasons that is a refusal of the cluster secret.
     pub denial: Option<String>,
+    /// `true` if no node has answered, not even one that is no standby node.
+    pub is_silent: bool,
 }
 
 impl Status {
@@ -39,6 +41,7 @@ impl Status {
         let mut errors = descriptions.iter().filter_map(|answer| answer.as_ref().err());
         let denial = errors.find(|error| error.kind() == io::ErrorKind::PermissionDenied);
         let denial = denial.map(ToString::to_string);
+        let is_silent = descriptions.iter().all(Result::is_err);
 
         let mut names = BTreeSet::new();
         let status_of = |description: io::Result<Description>| {
@@ -57,6 +60,7 @@ impl Status {
         Self {
             nodes: addresses.iter().cloned().zip(descriptions.into_iter().map(status_of)).collect(),
             denial,
+            is_silent,
         }
     }
 

@@ -8,6 +8,9 @@ use storage::compression::transit;
 use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup, RecordsRequest, Replica};
 use wire::Wire;
 
+/// The age of a copy up to which failed rounds can be those of a failover.
+const BRIEF_FAULT_MS: i64 = 5_000;
+
 /// The primary cluster, as the leader of its shard 0 describes it.
 #[derive(Clone, Debug, Wire)]
 pub struct ClusterInfo {
@@ -147,6 +150,13 @@ impl NodeStatus {
     /// Returns the age of its copy.
     pub fn lag_ms(&self) -> Option<i64> {
         self.complete_until_ms().map(|time_ms| self.now_ms - time_ms)
+    }
+
+    /// Returns its fault, unless that is a failed round so recent that a restart of a primary node
+    /// explains it.
+    pub fn lasting_fault(&self) -> Option<&str> {
+        let is_brief = !self.is_current && self.lag_ms().is_some_and(|ms| ms < BRIEF_FAULT_MS);
+        if is_brief { None } else { self.fault.as_deref() }
     }
 }
 

@@ -104,11 +104,8 @@ impl Alarms {
         let with_time = |(object, cause)| {
             let mut problem = Problem { object, cause, since_ms: unix_ms };
             shorten(&mut problem);
-            let kind = problem.kind();
-            // A loss with other figures is a new one.
-            let continues = |old: &&&Problem| !kind.is_event() || old.cause == problem.cause;
-            let since_ms =
-                known.get(&(&problem.object, kind)).filter(continues).map(|old| old.since_ms);
+            let old = known.get(&(&problem.object, problem.kind()));
+            let since_ms = old.filter(|old| continues(old, &problem)).map(|old| old.since_ms);
             Problem { since_ms: since_ms.unwrap_or(unix_ms), ..problem }
         };
         found.into_iter().map(with_time).collect()
@@ -334,6 +331,18 @@ impl State {
         if self.history.len() > HISTORY {
             self.history.pop_front();
         }
+    }
+}
+
+/// Returns `true` if a problem is the same as an earlier one with its object and its kind of alarm.
+fn continues(old: &Problem, new: &Problem) -> bool {
+    match (&old.cause, &new.cause) {
+        // In a rolling restart, one node after the other is down for a moment.
+        (Cause::StandbyNodeFailed { node: old, .. }, Cause::StandbyNodeFailed { node, .. }) => {
+            old == node
+        }
+        // A loss with other figures is a new one.
+        (old, cause) => !new.kind().is_event() || old == cause,
     }
 }
 

@@ -15,6 +15,8 @@ const RETRIES_MS: u64 = 60_000;
 const SITE_RETRIES_MS: u64 = 30_000;
 /// The same for the standby cluster, whose causes can follow each other during one outage.
 const STANDBY_MS: u64 = 30_000;
+/// The same for its first copy, which can take hours. One that stalls has a fault instead.
+const FIRST_COPY_MS: u64 = 26 * 3_600_000;
 /// The age of a site's oldest waiting record that raises an alarm, as for a reader.
 const UNSENT_MS: u64 = 26 * 3_600_000;
 
@@ -134,6 +136,7 @@ impl Problem {
         );
         match self.cause {
             _ if is_of_cluster => Some(FAILOVER_MS),
+            Cause::StandbyBehind { lag_ms: None } => Some(FIRST_COPY_MS),
             _ if self.object.kind == ObjectKind::Standby => Some(STANDBY_MS),
             Cause::Disconnected { tolerated_ms } => tolerated_ms,
             Cause::SiteRuleFailing { .. } | Cause::DeadLetters { is_frequent: false, .. } => None,

@@ -39,19 +39,20 @@ fn cause_of(status: &Status) -> Option<Cause> {
     if let Some(error) = status.denial.clone() {
         return Some(Cause::Denied { error });
     }
-    if running().next().is_none() {
+    if status.is_silent {
         return Some(Cause::StandbySilent);
     }
 
     let fault = status.nodes.iter().find_map(|(address, answer)| match answer {
-        Ok(node) => Some((node.name.clone(), node.fault.clone()?)),
+        Ok(node) => Some((node.name.clone(), node.lasting_fault()?.to_owned())),
         Err(reason) => Some((address.clone(), reason.clone())),
     });
     let lag_ms = status.majority_copy().and_then(super::lag_ms);
     let is_recent = lag_ms.is_some_and(|ms| u128::from(ms) < STANDBY_LAG_MAX.as_millis());
-    let working_count = running().filter(|node| node.fault.is_none()).count();
+    let working_count = running().filter(|node| node.lasting_fault().is_none()).count();
     match fault {
-        Some((node, error)) if 2 * working_count <= status.nodes.len() => {
+        // Until there is a first copy, it can depend on any node.
+        Some((node, error)) if 2 * working_count <= status.nodes.len() || lag_ms.is_none() => {
             Some(Cause::Failed { error: format!("{node}: {error}") })
         }
         // A majority works, so the fault of one node does not explain the lag.

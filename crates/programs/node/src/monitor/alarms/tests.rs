@@ -52,6 +52,26 @@ fn ends(alarms: &Alarms) -> Vec<Option<AlarmEnd>> {
 }
 
 #[test]
+fn standby_raises_no_alarm_during_its_first_copy_or_a_rolling_restart() {
+    let alarms = started();
+    let is_raised = |at_ms, cause| {
+        alarms.observe(at_ms, Source::Standby, vec![(ObjectRef::standby(), cause)]);
+        !alarms.list(|_| false).is_empty()
+    };
+    let down = |node: &str| Cause::StandbyNodeFailed { node: node.into(), error: String::new() };
+    for (at_ms, node) in [(0, "a"), (20_000, "b"), (40_000, "c"), (60_000, "c")] {
+        assert!(!is_raised(at_ms, down(node)));
+    }
+    assert!(is_raised(70_000, down("c")));
+
+    alarms.observe(80_000, Source::Standby, Vec::new());
+    for (hours, expected) in [(1, false), (26, false), (27, true)] {
+        let first_copy = Cause::StandbyBehind { lag_ms: None };
+        assert_eq!(is_raised(hours * 60 * MINUTE_MS, first_copy), expected);
+    }
+}
+
+#[test]
 fn objects_of_one_tenant_with_one_cause_make_one_alarm_after_its_delay() {
     let problems = [
         unreachable("", "a", "db:1"),
