@@ -159,7 +159,7 @@ impl GroupCoordinator {
         let settings = self.ensure_group(group)?;
         if let Some(stream) = stream {
             self.put(stream_key(STREAM, group, &stream), Bytes::new())?;
-            unsubscribed::unmark(&mut self.rows, group, &stream);
+            unsubscribed::on_open(&mut self.rows, &mut self.clients, group, &stream);
         }
         ok(&settings)
     }

@@ -33,6 +33,8 @@ struct Member {
     /// `true` if the member divides the queues with the others.
     rebalances: bool,
     details: Option<ClientDetails>,
+    /// `true` if the group has begun to read another stream since the member has sent its details.
+    may_have_subscribed: bool,
 }
 
 fn memory_of(details: Option<&ClientDetails>) -> usize {
@@ -171,7 +173,17 @@ impl Clients {
     /// Returns the subscriptions of each member of a group, which are empty if they are unknown.
     pub(super) fn subscriptions(&self, group: &str) -> impl Iterator<Item = &[Subscription]> {
         let members = self.members.get(group).into_iter().flat_map(BTreeMap::values);
-        members.map(|member| member.details.as_ref().map_or(&[][..], |it| &it.subscriptions))
+        members.map(|member| match &member.details {
+            Some(details) if !member.may_have_subscribed => &details.subscriptions[..],
+            Some(_) | None => &[],
+        })
+    }
+
+    /// Makes the subscriptions of each member of a group unknown, until it sends them again.
+    pub(super) fn invalidate_subscriptions(&mut self, group: &str) {
+        for member in self.members.get_mut(group).into_iter().flat_map(BTreeMap::values_mut) {
+            member.may_have_subscribed = true;
+        }
     }
 
     /// Describes the producers of the owners whose names start with a prefix.
@@ -197,6 +209,7 @@ impl Clients {
         if new.saturating_sub(old) <= room {
             self.bytes = self.bytes + new - old;
             member.details = Some(details);
+            member.may_have_subscribed = false;
         }
     }
 
@@ -216,7 +229,7 @@ impl Clients {
             self.entries += 1;
         }
 
-        let member = Member { rebalances, details: None };
+        let member = Member { rebalances, details: None, may_have_subscribed: false };
         self.members.entry(group.to_owned()).or_default().insert((client, conn), member);
         if rebalances {
             self.announce(group, Event::Rebalance, out);
@@ -231,7 +244,9 @@ impl Clients {
 
         // A client can ask to leave a group that it has not joined.
         let Some(members) = self.members.get_mut(group) else { return };
-        let Some(Member { rebalances, details }) = members.remove(&(client, conn)) else { return };
+        let Some(Member { rebalances, details, .. }) = members.remove(&(client, conn)) else {
+            return;
+        };
         self.bytes -= memory_of(details.as_ref());
         self.entries -= 1;
         if let Some(readers) = self.readers.get_mut(group) {

@@ -108,6 +108,23 @@ fn stream_is_unsubscribed_while_the_last_run_of_its_group_had_only_others() {
 }
 
 #[test]
+fn stream_that_a_member_reads_before_it_has_sent_its_new_subscription_is_not_unsubscribed() {
+    let mut fixture = Fixture::new();
+    let subscriptions = vec![crate::commands::Subscription::new("first".to_owned(), false, "*")];
+    let details = Some(ClientDetails { subscriptions, ..ClientDetails::default() });
+    let join = |details| Command::Join { client: "a".to_owned(), rebalances: false, details };
+    fixture.send(0, &join(details.clone()));
+    fixture.send(0, &Command::Open { stream: Some("added".to_owned()) });
+    fixture.send(0, &join(None));
+    fixture.advance(10_000);
+    assert_eq!(fixture.0.unsubscribed_streams(), []);
+
+    fixture.send(0, &join(details));
+    fixture.advance(10_000);
+    assert_eq!(fixture.0.unsubscribed_streams().len(), 1);
+}
+
+#[test]
 fn lock_excludes_other_clients_until_it_expires() {
     let mut fixture = Fixture::new();
     let lock = |client: &str| Command::Lock {

@@ -96,6 +96,15 @@ pub(super) fn unmark(rows: &mut Rows, group: &str, stream: &str) {
     rows.set(stream_key(UNSUBSCRIBED, group, stream), None);
 }
 
+/// Records that a member begins to read a stream.
+pub(super) fn on_open(rows: &mut Rows, clients: &mut Clients, group: &str, stream: &str) {
+    unmark(rows, group, stream);
+    // A gRPC client sends its subscriptions only every five minutes, even if it has added one.
+    if subscribed_streams(clients, group).is_none_or(|known| !known.contains(stream.as_bytes())) {
+        clients.invalidate_subscriptions(group);
+    }
+}
+
 /// Implements [`broker_api::Coordinator::unsubscribed_streams`].
 pub(super) fn marked(rows: &Rows) -> Vec<UnsubscribedStream<'_>> {
     let marks = rows.with_prefix(UNSUBSCRIBED.into()).filter_map(|(key, _)| group_and_stream(key));
