@@ -146,7 +146,8 @@ fn authorize(local: &ConnectorClient, input: &Input) -> Result<(), TaskError> {
     if checked.is_ok() && local.definition.tenant.is_default() {
         return Ok(());
     }
-    let cause = "it needs the default tenant, and a creator with the grant `describe admin alarms`";
+    let cause = "it needs the default tenant, and a creator who has the grant `describe admin \
+                 alarms` and no deny that hides objects, which an alarm could name";
     Err(TaskError::failed("read the alarms", cause).denied())
 }
 

@@ -9,6 +9,7 @@ use broker_api::{Message, StreamStatus};
 use config::{RuleText, spelling};
 use model::filter::Filter;
 use model::record::{Header, Record, Sender};
+use model::system_subjects::ALARMS;
 use node::registry::rules::{Compiled, Rule, RuleError, RuleKey, RuleKind, Rules};
 use security::{Action, Denial, Origin, ResourceKind};
 use service::task::has_database_error;
@@ -355,7 +356,12 @@ async fn readable_streams(
             .filter
             .iter()
             .try_for_each(|filter| authorize_input(cx.client(), stream.id, filter));
-        let hint = "a rule needs the permission to consume every subject of `from`";
+        let hint = if input.filter.to_string() == ALARMS {
+            "alarms can name any object, so ask as a user who has the grant `describe admin \
+             alarms` and no deny that hides objects"
+        } else {
+            "a rule needs the permission to consume every subject of `from`"
+        };
         allowed.map_err(|missing| denied(cx, missing).hint(hint))?;
     }
     Ok(streams)
