@@ -3,9 +3,7 @@
 //! Every fetch is a full fetch here, because [`crate::fetch_session`] has expanded an incremental one.
 //! Stored batches are sent without copying.
 
-use broker_api::{
-    Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, ReplicaOutcome, Reply, StreamRef,
-};
+use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, Reply, StreamRef};
 use bytes::Bytes;
 use kafka_codec::messages::fetch_request::FetchPartition;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
@@ -41,10 +39,10 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     let read_committed = request.isolation_level == READ_COMMITTED;
     let isolation = if read_committed { Isolation::Committed } else { Isolation::Uncommitted };
 
-    let replicas = if request.rack_id.is_empty() { None } else { plan_replicas(&request, cx) };
+    let newest_epoch = if request.rack_id.is_empty() { None } else { newest_epoch(&request) };
 
     let mut pending =
-        PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed, replicas };
+        PendingFetch { topics: Vec::new(), positions: Vec::new(), read_committed, replicas: None };
     let mut items = Vec::new();
     for topic in request.topics {
         let stream = stream_of(&topic.topic, topic.topic_id, version >= FIRST_BY_ID);
@@ -71,6 +69,12 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
         return HandlerResult::respond(pending.build_response(Vec::new(), version));
     }
 
+    if let Some(epoch) = newest_epoch {
+        let rack = request.rack_id.as_str();
+        pending.replicas =
+            ReplicaPlan::new(rack, epoch, &items, cx.peer, cx.redirects, cx.now.instant);
+    }
+
     // Do not wait for records if a partition already has an error to report.
     let has_error = pending
         .topics
@@ -89,16 +93,10 @@ pub(crate) fn begin(request: FetchRequest, cx: &mut RequestContext<'_>) -> Handl
     HandlerResult::pending(pending)
 }
 
-/// Chooses the replicas for a request that names a rack.
-#[inline(never)]
-fn plan_replicas(request: &FetchRequest, cx: &mut RequestContext<'_>) -> Option<Box<ReplicaPlan>> {
-    let by_id = cx.version() >= FIRST_BY_ID;
-    let partitions = request.topics.iter().flat_map(|topic| {
-        let stream = stream_of(&topic.topic, topic.topic_id, by_id);
-        let indexes = topic.partitions.iter().filter_map(|it| u32::try_from(it.partition).ok());
-        indexes.map(move |index| (stream.clone(), index))
-    });
-    ReplicaPlan::new(request, partitions, cx.peer, cx.redirects, cx.now.instant)
+/// Returns the newest leader epoch that the client knows, or `None` if it asks for no partition.
+fn newest_epoch(request: &FetchRequest) -> Option<i32> {
+    let partitions = request.topics.iter().flat_map(|topic| &topic.partitions);
+    partitions.map(|partition| partition.current_leader_epoch).max()
 }
 
 /// Converts a partition of a request to a read, or returns the error code for that partition.
@@ -156,12 +154,11 @@ impl PendingFetch {
     fn name_preferred_replicas(&mut self, outcomes: &[ReadOutcome], cx: &mut RequestContext<'_>) {
         let Some(plan) = &self.replicas else { return };
         let now = cx.now.instant;
-        for (outcome, (topic, partition)) in outcomes.iter().zip(&self.positions) {
-            if let Some(ReplicaOutcome::Redirect(shard)) = outcome.replica.as_deref()
-                && let Some(topic) = self.topics.get_mut(*topic)
+        for (at, (outcome, (topic, partition))) in outcomes.iter().zip(&self.positions).enumerate()
+        {
+            if let Some(topic) = self.topics.get_mut(*topic)
                 && let Some(result) = topic.partitions.get_mut(*partition)
-                && let Some(broker) =
-                    plan.redirect(&outcome.stream, outcome.partition, *shard, cx.redirects, now)
+                && let Some(broker) = plan.redirect(at, outcome, cx.redirects, now)
             {
                 result.preferred_read_replica = broker;
             }

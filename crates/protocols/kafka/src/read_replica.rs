@@ -5,14 +5,17 @@
 //! gets the records from the leader instead.
 //!
 //! A client returns to the leader if it cannot use the preferred replica. It is then served there for a
-//! while, so that it does not go back and forth.
+//! while, so that it does not go back and forth. It also returns after a rebalance, but has then read
+//! records meanwhile, and is sent back at once.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use broker_api::{Peer, ReplicaChoice, ShardId, ShardNodes, StreamRef};
+use broker_api::{
+    Peer, ReadItem, ReadOutcome, ReplicaChoice, ReplicaOutcome, ShardId, ShardNodes, StreamRef,
+};
 use bytes::Bytes;
 use hashbrown::HashMap;
-use kafka_codec::messages::FetchRequest;
 
 use crate::placement::{Broker, Placement};
 
@@ -38,6 +41,8 @@ struct Redirect {
     shard: ShardId,
     /// The leader epoch that the client knew. The Java client returns with each new one.
     epoch: i32,
+    /// The offset that the client has asked for. It is `None` once the client has returned with it.
+    offset: Option<u64>,
     expires_at: Instant,
 }
 
@@ -47,10 +52,29 @@ impl Redirects {
         self.bytes
     }
 
-    /// Returns the shard of a partition from whose preferred replica the client has returned.
-    fn returned_from(&self, now: Instant, key: &(StreamRef, u32), epoch: i32) -> Option<ShardId> {
-        let redirect = self.recent.get(key)?;
-        (redirect.epoch == epoch && now < redirect.expires_at).then_some(redirect.shard)
+    /// Returns the shards from whose preferred replica the client has returned without reading anything.
+    fn failed_shards(&mut self, now: Instant, items: &[ReadItem], epoch: i32) -> Vec<ShardId> {
+        let key = |item: &ReadItem| (item.stream.clone(), item.partition);
+        let is_current =
+            |redirect: &&Redirect| redirect.epoch == epoch && now < redirect.expires_at;
+        let mut has_read = BTreeMap::<ShardId, bool>::new();
+        for item in items {
+            if let Some(redirect) = self.recent.get(&key(item)).filter(is_current) {
+                *has_read.entry(redirect.shard).or_default() |=
+                    redirect.offset.is_some_and(|offset| offset != item.offset);
+            }
+        }
+        has_read.retain(|_, has_read| !*has_read);
+
+        // The records that the client now gets from the leader must not count as read from the replica.
+        for item in items {
+            if let Some(redirect) = self.recent.get_mut(&key(item))
+                && has_read.contains_key(&redirect.shard)
+            {
+                redirect.offset = None;
+            }
+        }
+        has_read.into_keys().collect()
     }
 
     fn insert(&mut self, stream: &StreamRef, partition: u32, redirect: Redirect) {
@@ -80,28 +104,30 @@ pub(crate) struct ReplicaPlan {
     preferred: Vec<(ShardId, i32)>,
     /// The newest leader epoch in the request.
     epoch: i32,
+    /// The offset of each item of the fetch.
+    offsets: Vec<u64>,
 }
 
 impl ReplicaPlan {
     /// Returns the plan for a request that names a rack, or `None` if the leaders send all records.
-    /// `partitions` has the topic and the index of each requested partition.
+    /// `epoch` is the newest leader epoch in the request.
+    #[inline(never)]
     pub(crate) fn new(
-        request: &FetchRequest,
-        partitions: impl Iterator<Item = (StreamRef, u32)>,
+        rack: &str,
+        epoch: i32,
+        items: &[ReadItem],
         peer: &Peer,
         redirects: &mut Redirects,
         now: Instant,
     ) -> Option<Box<Self>> {
         let topology = peer.node.topology.get()?;
-        let rack = request.rack_id.as_str();
         let own = peer.node.id();
         let is_in_zone = topology.node(own).is_some_and(|node| node.zone.as_deref() == Some(rack));
         let mut in_zone = Placement::of(peer).brokers;
         in_zone.retain(|broker| broker.rack.as_deref() == Some(rack) && broker.id != own);
 
-        let requested = request.topics.iter().flat_map(|topic| &topic.partitions);
-        let epoch = requested.map(|partition| partition.current_leader_epoch).max()?;
-        let mut plan = Self { local: Vec::new(), preferred: Vec::new(), epoch };
+        let offsets = items.iter().map(|item| item.offset).collect();
+        let mut plan = Self { local: Vec::new(), preferred: Vec::new(), epoch, offsets };
         for shard in &topology.shards {
             let has_replica = shard.replicas.iter().any(|replica| replica.node == own);
             if !(is_in_zone && has_replica) {
@@ -114,9 +140,8 @@ impl ReplicaPlan {
         if redirects.expires_at.is_some_and(|at| at <= now) {
             *redirects = Redirects::default();
         }
-        for returned in partitions.filter_map(|key| redirects.returned_from(now, &key, epoch)) {
-            plan.preferred.retain(|(shard, _)| *shard != returned);
-        }
+        let failed = redirects.failed_shards(now, items, epoch);
+        plan.preferred.retain(|(shard, _)| !failed.contains(shard));
         (!plan.local.is_empty() || !plan.preferred.is_empty()).then(|| Box::new(plan))
     }
 
@@ -126,18 +151,22 @@ impl ReplicaPlan {
         Box::new(ReplicaChoice { local: self.local.clone(), redirected })
     }
 
-    /// Returns the preferred replica of a partition on `shard`, and records that the client is sent there.
+    /// Returns the preferred replica if the item at `position` is redirected, and records that the
+    /// client is sent there.
     pub(crate) fn redirect(
         &self,
-        stream: &StreamRef,
-        partition: u32,
-        shard: ShardId,
+        position: usize,
+        outcome: &ReadOutcome,
         redirects: &mut Redirects,
         now: Instant,
     ) -> Option<i32> {
+        let ReplicaOutcome::Redirect(shard) = *outcome.replica.as_deref()? else { return None };
         let (_, broker) = self.preferred.iter().find(|(preferred, _)| *preferred == shard)?;
-        let expires_at = now + REDIRECT_INTERVAL;
-        redirects.insert(stream, partition, Redirect { shard, epoch: self.epoch, expires_at });
+
+        let offset = self.offsets.get(position).copied();
+        let redirect =
+            Redirect { shard, epoch: self.epoch, offset, expires_at: now + REDIRECT_INTERVAL };
+        redirects.insert(&outcome.stream, outcome.partition, redirect);
         Some(*broker)
     }
 }

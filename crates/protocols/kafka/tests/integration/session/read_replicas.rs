@@ -120,6 +120,17 @@ fn consumer_that_returns_stays_for_a_minute_or_until_it_has_a_new_leader_epoch()
 }
 
 #[test]
+fn consumer_that_returns_is_sent_back_at_once_only_if_it_has_read_from_the_replica() {
+    let mut client = connect(1, topology());
+    let preferred_at = |offset| {
+        let mut request = request("b", 9);
+        request.topics[0].partitions[0].fetch_offset = offset;
+        preferred(&mut client, request)
+    };
+    assert_eq!([0, 5, 5, 8].map(preferred_at), [2, 2, -1, -1]);
+}
+
+#[test]
 fn incremental_fetch_reports_a_partition_whose_only_news_is_its_preferred_replica() {
     let mut client = connect(1, topology());
     let (_, full) = fetch(&mut client, FetchRequest { session_epoch: 0, ..request("", 9) });
