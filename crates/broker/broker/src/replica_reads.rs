@@ -32,6 +32,8 @@ use crate::streams::batches::{
 const PAUSE: Duration = Duration::from_secs(2);
 /// The longest time for which a load waits for the object store.
 const STORE_WAIT: Duration = Duration::from_secs(2);
+/// The same if the fetch has further partitions, whose new records it cannot notice meanwhile.
+const SHARED_STORE_WAIT: Duration = Duration::from_millis(100);
 
 /// The reason why the leader sends records that the replica on this node should have read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,11 +52,13 @@ pub enum Fallback {
     Removed,
     /// The disk or the object store has failed.
     ReadFailed,
+    /// The leader has not answered in time. The client gets an error, and asks the leader itself.
+    NoLeader,
 }
 
 impl Fallback {
     /// All reasons.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Behind,
         Self::Slow,
         Self::Incomplete,
@@ -62,6 +66,7 @@ impl Fallback {
         Self::Closed,
         Self::Removed,
         Self::ReadFailed,
+        Self::NoLeader,
     ];
 
     /// Returns the label of the reason in metrics.
@@ -74,6 +79,7 @@ impl Fallback {
             Self::Closed => "closed",
             Self::Removed => "removed",
             Self::ReadFailed => "read_failed",
+            Self::NoLeader => "no_leader",
         }
     }
 }
@@ -275,7 +281,7 @@ impl LocalReplicas {
             return Ok(ReadProgress::Done(attempt.records));
         };
 
-        let loader = self.loader(read.tenant, missing.shard, &states[&missing.shard])?;
+        let loader = self.loader(read.tenant, missing, &states[&missing])?;
         let limits = read.read.items.iter().map(|item| item.max_bytes);
         let expected_bytes = limits.fold(0, usize::saturating_add).min(max_bytes);
         let replicas = self.clone();
@@ -349,19 +355,15 @@ struct Attempt {
     records: ReplicaRecords,
     /// The size of all batches.
     bytes: usize,
-    /// The first partition whose records are not resident. It has no batches, like any later such one.
-    first_missing: Option<Missing>,
-}
-
-#[derive(Clone, Copy)]
-struct Missing {
-    /// The position of the partition in the fetch.
-    position: usize,
-    shard: ShardId,
+    /// The shard of the first partition whose records are not resident. Such partitions have no
+    /// batches.
+    first_missing: Option<ShardId>,
 }
 
 /// Reads the partitions on a reader thread. As on the leader, those in the object store are downloaded
 /// together, and the fetch waits for them only if no other partition has records.
+///
+/// The result has no records if the downloads take too long. They continue for the next fetch.
 fn load_partitions(
     read: &PermittedRead,
     states: &States,
@@ -371,22 +373,14 @@ fn load_partitions(
         || Downloads::collect(max_bytes.max(1), || read_partitions(read, states, max_bytes));
     let (attempt, _downloads) = collect();
     let attempt = attempt?;
-    let Some(Missing { position, .. }) = attempt.first_missing else { return Ok(attempt.records) };
-    if attempt.bytes > 0 {
+    if attempt.first_missing.is_none() || attempt.bytes > 0 {
         return Ok(attempt.records);
     }
 
-    let only_missing = PermittedRead {
-        tenant: read.tenant,
-        read: Read::immediate(vec![read.read.items[position].clone()], max_bytes),
-        outcomes: vec![read.outcomes[position].clone()],
-    };
-    let wait = || read_partitions(&only_missing, states, max_bytes);
-    let mut awaited = storage::limit_remote_wait(STORE_WAIT, wait)?.records;
-
-    let mut records = attempt.records;
-    records.outcomes[position..=position].swap_with_slice(&mut awaited.outcomes);
-    Ok(ReplicaRecords { fetched: awaited.fetched, ..records })
+    let limit = if read.outcomes.len() == 1 { STORE_WAIT } else { SHARED_STORE_WAIT };
+    let awaited = storage::limit_remote_wait(limit, || read_partitions(read, states, max_bytes));
+    // A read that does not wait fails only if the store has, and not because the time has passed.
+    Ok(awaited.or_else(|_| collect().0)?.records)
 }
 
 /// Reads the permitted partitions in order. They share `max_bytes` with those that have their batches
@@ -402,7 +396,7 @@ fn read_partitions(
     let mut bytes = 0;
     let mut first_missing = None;
 
-    for (position, (item, outcome)) in read.read.items.iter().zip(&mut outcomes).enumerate() {
+    for (item, outcome) in read.read.items.iter().zip(&mut outcomes) {
         let max_len = item_bytes_max(item, bytes, max_bytes);
         let permit = outcome.permit();
         outcome.replica.take_if(|replica| matches!(**replica, ReplicaOutcome::Permit(_)));
@@ -414,10 +408,7 @@ fn read_partitions(
         {
             match read_batches(&states[&permit.shard], permit, item, outcome, max_len)? {
                 Some(batches) => outcome.batches = batches,
-                None => {
-                    first_missing =
-                        first_missing.or(Some(Missing { position, shard: permit.shard }))
-                }
+                None => first_missing = first_missing.or(Some(permit.shard)),
             }
         }
 

@@ -92,16 +92,7 @@ pub(crate) fn merge_read(
     let mut merged = Vec::with_capacity(items.len());
     for (item, part) in items {
         let (outcomes, error) = &mut parts[part];
-        let mut outcome = outcomes.next().unwrap_or_else(|| ReadOutcome {
-            stream: item.stream,
-            partition: item.partition,
-            error: Some(error.clone()),
-            end: 0,
-            unstable: 0,
-            start: 0,
-            batches: Vec::new(),
-            replica: None,
-        });
+        let mut outcome = outcomes.next().unwrap_or_else(|| failed_outcome(item, error.clone()));
 
         let mut kept_batches = 0;
         for batch in &outcome.batches {
@@ -116,6 +107,20 @@ pub(crate) fn merge_read(
         merged.push(outcome);
     }
     Reply::Read(merged)
+}
+
+/// Returns the outcome of a partition that no shard has read.
+pub(crate) fn failed_outcome(item: ReadItem, error: RequestError) -> ReadOutcome {
+    ReadOutcome {
+        stream: item.stream,
+        partition: item.partition,
+        error: Some(error),
+        end: 0,
+        unstable: 0,
+        start: 0,
+        batches: Vec::new(),
+        replica: None,
+    }
 }
 
 /// Returns the error of a reply that is not the expected one.

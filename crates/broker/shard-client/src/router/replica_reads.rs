@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  Permitting --- reply with permits ---> Applying ---> Loading ---> reply to the session
-//!                                            '-------------'-------> the same fetch without permits
+//!      |                                     '-------------'-------> the same fetch without permits
+//!      '--- no reply in time ---> Abandoned, and an error that sends the client to the leader
 //! ```
 //!
 //! The fetch itself takes the usual way to the leaders. The router only keeps a copy of it, and holds
@@ -15,13 +16,18 @@ use std::time::{Duration, Instant};
 use broker::{
     Fallback, Fetched, LocalReplicas, PermittedRead, ReadProgress, ReplicaEvent, ReplicaRecords,
 };
-use broker_api::{ConnId, Now, Read, ReadRequest, Reply, RequestId, ShardId, ShardRequest};
+use broker_api::{
+    ConnId, Now, Read, ReadRequest, Reply, RequestError, RequestId, ShardId, ShardRequest,
+};
 
 use super::ShardRouter;
 use super::path::Context;
 use super::request::OutgoingRequest;
+use crate::split;
 use crate::worker::{Output, WorkerSink};
 
+/// The time after the end of a fetch's own wait at which its leaders count as unreachable.
+const PERMIT_WAIT: Duration = Duration::from_secs(2);
 /// The time for which a fetch waits until the replicas have applied the indexes of its permits.
 const APPLY_WAIT: Duration = Duration::from_millis(100);
 /// The time for which a fetch waits for a reader thread, including its downloads.
@@ -68,8 +74,10 @@ pub(super) struct ReplicaReads {
 
 #[derive(Debug)]
 enum Fetch {
-    /// The leaders have not replied yet.
-    Permitting(Read),
+    /// The leaders have not replied yet. The wait ends at this time.
+    Permitting(Read, Instant),
+    /// The session has got an error, and must not get the reply of the leaders too.
+    Abandoned,
     /// A replica has yet to apply its index. The wait ends at this time.
     Applying(Arc<PermittedRead>, Instant),
     /// A reader thread has the read. The wait ends at this time.
@@ -79,15 +87,18 @@ enum Fetch {
 impl Fetch {
     fn deadline(&self) -> Option<Instant> {
         match self {
-            Self::Permitting(_) => None,
-            Self::Applying(_, deadline) | Self::Loading(_, deadline) => Some(*deadline),
+            Self::Abandoned => None,
+            Self::Permitting(_, deadline)
+            | Self::Applying(_, deadline)
+            | Self::Loading(_, deadline) => Some(*deadline),
         }
     }
 
     /// Returns the approximate memory in bytes.
     fn memory(&self) -> usize {
         match self {
-            Self::Permitting(read) => FETCH_BYTES + read.items.len() * ITEM_BYTES,
+            Self::Abandoned => FETCH_BYTES,
+            Self::Permitting(read, _) => FETCH_BYTES + read.items.len() * ITEM_BYTES,
             Self::Applying(read, _) | Self::Loading(read, _) => {
                 let from_leader = read.outcomes.iter().flat_map(|outcome| &outcome.batches);
                 let batch_bytes: usize = from_leader.map(|batch| batch.len()).sum();
@@ -134,7 +145,7 @@ impl ShardRouter {
     }
 
     /// Leaves only those of `shards` in the fetch's request for permits whose follower can be read,
-    /// and keeps a copy of the fetch if there are any.
+    /// and keeps a copy of the fetch if this node has a follower of any of them.
     pub(super) fn prepare_replica_read(
         &mut self,
         now: Now,
@@ -143,21 +154,27 @@ impl ShardRouter {
         shards: &[ShardId],
     ) {
         let Some(choice) = &mut read.replicas else { return };
+        let is_abandoned = matches!(self.replica_reads.fetches.get(&id), Some(Fetch::Abandoned));
+        let Some(replicas) = self.replica_reads.replicas.as_ref() else {
+            return choice.local.clear();
+        };
+
+        // The session's topology can be older than this node's leadership.
+        let is_follower =
+            |shard| self.paths.get(shard).is_some_and(|it| it.gateway.epoch().is_none());
+        choice.local.retain(|shard| !is_abandoned && is_follower(*shard) && shards.contains(shard));
+        let has_follower = !choice.local.is_empty();
         choice.local.retain(|shard| {
-            let Some(replicas) = &self.replica_reads.replicas else { return false };
-            // The session's topology can be older than this node's leadership.
-            let is_follower = self.paths.get(*shard).is_some_and(|it| it.gateway.epoch().is_none());
-            if !is_follower || !shards.contains(shard) {
-                return false;
-            }
             let checked = replicas.local.check(now.instant, *shard);
             checked.inspect_err(|reason| replicas.local.count_fallback(*reason)).is_ok()
         });
-
-        if !choice.local.is_empty() {
-            self.replica_reads.insert(id, Fetch::Permitting(read.clone()));
-        } else if choice.redirected.is_empty() {
+        if choice.local.is_empty() && choice.redirected.is_empty() {
             read.replicas = None;
+        }
+
+        if has_follower {
+            let wait = Duration::from_millis(read.wait_ms.min(u32::MAX.into())) + PERMIT_WAIT;
+            self.replica_reads.insert(id, Fetch::Permitting(read.clone(), now.instant + wait));
         }
     }
 
@@ -181,12 +198,13 @@ impl ShardRouter {
     fn use_permits(&mut self, cx: &mut Context<'_>, fetch: FetchId, reply: Reply) {
         let (conn, id) = fetch;
         match (self.replica_reads.take(fetch), reply) {
-            (Some(Fetch::Permitting(read)), Reply::Read(outcomes))
+            (Some(Fetch::Permitting(read, _)), Reply::Read(outcomes))
                 if outcomes.iter().any(|outcome| outcome.permit().is_some()) =>
             {
                 let read = Arc::new(PermittedRead { tenant: self.tenant(conn), read, outcomes });
                 self.read_replicas(cx, fetch, read, cx.now.instant + APPLY_WAIT);
             }
+            (Some(Fetch::Abandoned), _) => {}
             (_, reply) => self.paths.emit(cx, conn, Output::Reply(id, reply)),
         }
     }
@@ -278,6 +296,20 @@ impl ShardRouter {
         self.submit(cx, conn, OutgoingRequest::new(Some(id), ReadRequest::Batches(read).into()));
     }
 
+    /// Fails a fetch whose leaders have not answered. This node may be cut off from them, and the
+    /// client, which came here only for the replica, can reach them itself.
+    fn abandon(&mut self, cx: &mut Context<'_>, fetch: FetchId, read: Read) {
+        if let Some(replicas) = &self.replica_reads.replicas {
+            replicas.local.count_fallback(Fallback::NoLeader);
+        }
+        self.replica_reads.insert(fetch, Fetch::Abandoned);
+
+        let failed = |item| split::failed_outcome(item, RequestError::ShardUnavailable);
+        let (conn, id) = fetch;
+        let reply = Reply::Read(read.items.into_iter().map(failed).collect());
+        self.paths.emit(cx, conn, Output::Reply(id, reply));
+    }
+
     /// Sends the fetches whose replicas have taken too long to the leaders, and the due reports.
     #[inline]
     pub(super) fn poll_replica_reads(&mut self, cx: &mut Context<'_>) {
@@ -289,8 +321,12 @@ impl ShardRouter {
             let (read, reason) = match self.replica_reads.take(fetch) {
                 Some(Fetch::Applying(read, _)) => (read, Fallback::Behind),
                 Some(Fetch::Loading(read, _)) => (read, Fallback::Slow),
-                Some(Fetch::Permitting(_)) | None => {
-                    debug_assert!(false, "only a fetch that waits for a replica has a deadline");
+                Some(Fetch::Permitting(read, _)) => {
+                    self.abandon(cx, fetch, read);
+                    continue;
+                }
+                Some(Fetch::Abandoned) | None => {
+                    debug_assert!(false, "only a fetch that waits has a deadline");
                     continue;
                 }
             };

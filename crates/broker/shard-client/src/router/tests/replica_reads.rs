@@ -208,6 +208,23 @@ fn follower_that_is_behind_delays_one_fetch_and_is_read_again_when_it_has_caught
 }
 
 #[test]
+fn fetch_fails_once_when_its_leader_does_not_answer_in_time() {
+    let mut node = Node::new();
+    node.fetch(1, &[0]);
+    let (id, _) = node.leader_request();
+    (0..24).for_each(|_| node.fixture.advance(100));
+    assert!(node.fixture.replies().is_empty());
+
+    node.fixture.advance(100);
+    let Some((_, Reply::Read(outcomes))) = node.fixture.replies().pop() else { panic!() };
+    assert_eq!(outcomes[0].error, Some(broker_api::RequestError::ShardUnavailable));
+
+    node.fixture.reply(1, id, super::outcome(0, &[77]));
+    assert!(node.fixture.replies().is_empty());
+    assert_eq!(node.fixture.router.replica_reads.memory(), 0);
+}
+
+#[test]
 fn unreadable_follower_falls_back_before_and_after_the_permit() {
     for fault in [Unreadable::Closed, Unreadable::Incomplete, Unreadable::Damaged] {
         let mut node = Node::new();
