@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{Now, ShardId};
+use storage::compression::block::looks_random;
 use wire::Wire;
 
 use crate::compression::{
@@ -167,7 +168,9 @@ impl FrameTransport {
     /// Allows the compression of the last frame, which begins at this index of the buffer.
     #[inline]
     pub(crate) fn mark_compressible(&mut self, start: usize) {
-        if let Some(compressor) = &mut self.compressor {
+        if let Some(compressor) = &mut self.compressor
+            && !looks_random(&self.buffer[start..])
+        {
             let framing = if self.id.is_direct() { DIRECT_FRAMING_BYTES } else { FRAMING_BYTES };
             compressor.mark(start..self.buffer.len(), framing);
         }

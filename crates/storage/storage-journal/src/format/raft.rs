@@ -25,7 +25,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes};
-use storage::compression::block::is_precompressed;
+use storage::compression::block::{is_precompressed, looks_random};
 use storage::compression::transit::Selection;
 use storage::replica::{Entry, EntryId, EntryPayload, PlannedGroup};
 
@@ -75,7 +75,7 @@ impl ContentHeader {
 }
 
 /// Selects the header and the DATA frames of a planned group's content, except for the batches that
-/// their producers have compressed. Rows are in META frames.
+/// are compressed already or random. Rows are in META frames.
 pub(crate) fn select_records(content: &[u8]) -> Selection {
     let mut selection = Selection::default();
     let Some(frames) = content.get(HEADER_BYTES..) else { return selection };
@@ -87,6 +87,7 @@ pub(crate) fn select_records(content: &[u8]) -> Selection {
         if frame::has_kind(frame, FrameKind::Data)
             && let Some(batch) = payload_of(frame)
             && !is_precompressed(batch)
+            && !looks_random(batch)
         {
             selection.add(HEADER_BYTES + start..HEADER_BYTES + end, batch.len());
         }
@@ -264,6 +265,8 @@ fn content(header: ContentHeader, frames: &[Frame]) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
     use storage::compression::block::Backoff;
     use storage::compression::transit;
     use storage::state::mutation::{BatchMeta, Mutation};
@@ -272,8 +275,8 @@ mod tests {
     use super::*;
     use crate::format::entry::{put_batch, put_mutation};
 
-    /// Returns a group with a row between two batches that repeat a guess of its value.
-    fn group_with_row(value: &'static str) -> Bytes {
+    /// Returns a group with a row between two batches.
+    fn group_with_row(records: &[u8], value: &'static str) -> Bytes {
         let meta = BatchMeta {
             log: LogId(1),
             base: 0,
@@ -287,8 +290,7 @@ mod tests {
             dedup_ids: Vec::new(),
             sizes: Vec::new(),
         };
-        let records = "password=guess".repeat(100);
-        let batch = |out: &mut Vec<u8>| put_batch(out, &meta, |out| out.put(records.as_bytes()));
+        let batch = |out: &mut Vec<u8>| put_batch(out, &meta, |out| out.put(records));
         let row = Mutation::Row {
             table: "rules".into(),
             key: "secrets/a".into(),
@@ -303,9 +305,22 @@ mod tests {
     }
 
     #[test]
+    fn random_records_start_no_backoff_for_the_next_group() {
+        let mut backoff = Backoff::default();
+        let mut shrinks = |records: &[u8]| {
+            let content = group_with_row(records, "");
+            transit::compress(&content, &select_records(&content), &mut backoff).is_some()
+        };
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        let random: Vec<u8> = (0..1_200).map(|at: u32| hasher.hash_one(at) as u8).collect();
+        assert!(!shrinks(&random));
+        assert!(shrinks(&[7; 1_200]));
+    }
+
+    #[test]
     fn records_are_compressed_and_rows_are_not() {
         let size_with = |value| {
-            let content = group_with_row(value);
+            let content = group_with_row("password=guess".repeat(100).as_bytes(), value);
             let selection = select_records(&content);
             let compressed =
                 transit::compress(&content, &selection, &mut Backoff::default()).unwrap();

@@ -18,6 +18,10 @@ pub const SKIPPED_BLOCKS_MAX: u32 = 30;
 /// A codec gains little in a smaller batch, so a block of such batches can still shrink.
 const COMPRESSED_BATCH_BYTES_MIN: usize = 4 << 10;
 
+/// A sample of this size has about 57 different values if it is random, 41 in Base64, and 25 in JSON.
+const SAMPLE_BYTES: usize = 64;
+const RANDOM_VALUES_MIN: u32 = 50;
+
 // Creating a context can take as long as its work on a block.
 thread_local! {
     static COMPRESSOR: RefCell<Compressor<'static>> = RefCell::default();
@@ -53,6 +57,18 @@ pub fn is_precompressed(batch: &[u8]) -> bool {
     batch.len() >= COMPRESSED_BATCH_BYTES_MIN && batch::is_compressed(batch)
 }
 
+/// Estimates from a sample whether a message or a batch is random, encrypted or compressed.
+///
+/// Such bytes need no attempt, whose failure would make a [`Backoff`] skip the blocks of other streams.
+pub fn looks_random(bytes: &[u8]) -> bool {
+    let Some(sample) = bytes[bytes.len() / 2..].first_chunk::<SAMPLE_BYTES>() else { return false };
+    let mut seen = [0_u64; 4];
+    for byte in sample {
+        seen[usize::from(byte / 64)] |= 1 << (byte % 64);
+    }
+    seen.iter().map(|bits| bits.count_ones()).sum::<u32>() >= RANDOM_VALUES_MIN
+}
+
 /// Makes the attempts on a sequence of blocks rare while they fail.
 #[derive(Debug, Default)]
 pub struct Backoff {
@@ -80,6 +96,13 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn compressed_bytes_look_random_and_text_does_not() {
+        let text: String = (0..9_000_u32).map(|n| format!("{{\"id\":{}}}", n.pow(2))).collect();
+        assert!(!looks_random(text.as_bytes()) && !looks_random(b"short"));
+        assert!(looks_random(&compress(text.as_bytes()).unwrap()));
+    }
 
     #[test]
     fn frame_of_another_length_is_rejected() {
