@@ -355,6 +355,7 @@ export const en = {
       wal_bytes: "Write-ahead log",
       reserve_bytes: "Reserves",
       other_bytes: "Indexes and deleted data",
+      object_cache_bytes: "Cached objects",
     },
     estimate: "The figures are estimated from samples of the stream.",
   },

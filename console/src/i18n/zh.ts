@@ -345,6 +345,7 @@ export const zh: typeof en = {
       pinned_bytes: "过期未消费的记录",
       wal_bytes: "预写日志",
       reserve_bytes: "预留空间",
+      object_cache_bytes: "缓存的对象",
       other_bytes: "索引和已删除的数据",
     },
     estimate: "这些数值根据流的抽样估算。",

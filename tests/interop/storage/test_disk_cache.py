@@ -46,6 +46,7 @@ def test_readers_share_one_download_which_stays_encrypted_until_a_restart(tmp_pa
         assert SIZE <= metric(server, "tier_disk_cache_miss_bytes_total") <= 1.1 * SIZE
         assert metric(server, "tier_disk_cache_hit_bytes_total") > SIZE / 2
         assert sum(path.stat().st_blocks * 512 for path in cache_files(server)) >= SIZE
+        assert Api(server).get("storage/usage")["object_cache_bytes"] >= SIZE
         assert not any(tier.MARKER in path.read_bytes() for path in cache_files(server))
 
         server.kill()

@@ -22,11 +22,11 @@ const LISTS: Partial<Record<Part, { to: string; params: Params }>> = {
 };
 
 function Share({ part, usage }: { part: Part; usage: Schema<"DiskUsage"> }) {
-  const [list, size] = [LISTS[part], format.bytes(usage[part])];
+  const [list, size] = [LISTS[part], format.bytes(usage[part] ?? 0)];
   return (
     <>
       {list ? <Link {...list}>{size}</Link> : size}
-      <progress className="disk-share" aria-hidden value={usage[part]} max={usage.total_bytes || 1} />
+      <progress className="disk-share" aria-hidden value={usage[part] ?? 0} max={usage.total_bytes || 1} />
     </>
   );
 }
@@ -39,7 +39,7 @@ function Compression({ usage }: { usage: Schema<"DiskUsage"> }) {
 export function DiskUsage() {
   // The server visits every log for this request, so it is not polled.
   const query = useGet("/storage/usage", {}, { poll: false });
-  const parts = Object.keys(text.parts) as Part[];
+  const parts = (Object.keys(text.parts) as Part[]).filter((part) => query.data?.[part] !== undefined);
   // A server that keeps everything in memory has no files.
   if (query.data?.total_bytes === 0) return null;
   return (

@@ -744,7 +744,7 @@ mod tests {
         fn new(credentials: Vec<Credential>) -> Self {
             let security = SecurityConfig::default();
             let config = AuthConfig::default();
-            let state = ServerState::open(&config::Config::default()).unwrap();
+            let state = ServerState::open(&config::Config::default(), &|_| false).unwrap();
             let service =
                 AuthService::start(1, "server".into(), &security, &config, Arc::default(), &state);
             let mut policy = AccessPolicy::default();

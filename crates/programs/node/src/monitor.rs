@@ -476,6 +476,8 @@ fn sample_disk(
     let Some((free, size)) = sources.data_dir.as_deref().and_then(process::disk) else {
         return Vec::new();
     };
+    // The cache of objects gives up its space to any write.
+    let free = free + sources.state.disk_cache().map_or(0, |cache| cache.reclaimable_bytes());
     let min_free = thresholds.min_disk_free.0;
     store_disk_figures(monitor, (free, size), min_free);
 

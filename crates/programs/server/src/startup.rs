@@ -224,7 +224,7 @@ fn prepare<'a>(
     }
     log_startup(loaded);
 
-    let state = ServerState::open(&loaded.config)?;
+    let state = ServerState::open(&loaded.config, &|key| loaded.source(key).is_chosen())?;
     let protocols = state.protocols.0.clone();
     let budget = Arc::new(MemoryBudget::new(node::os::process::budget_bytes(&loaded.config)));
     if let Mode::Program { purge_delay_ms } = &mut mode

@@ -43,6 +43,9 @@ pub struct DiskUsage {
     pub reserve_bytes: u64,
     /// The indexes, the state tables, and deleted records whose files have not been merged yet.
     pub other_bytes: u64,
+    /// The cache of the object tier, which gives up its space to writes. It is absent while empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object_cache_bytes: Option<u64>,
     /// The size of all files.
     pub total_bytes: u64,
     /// The size of the records of streams and queues and of pinned records before compression. It is

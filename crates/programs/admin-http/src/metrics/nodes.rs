@@ -62,6 +62,8 @@ fn emit_load(
     out.counter("queues_declared_total", "Queues declared.", channels.queues_declared.get())?;
 
     process_load(out)?;
+    #[cfg(feature = "standard")]
+    super::object_storage::encode_disk_cache(out, &status.state.object_storage)?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     out.gauge("process_cores", "Cores that the process can use.", cores as u64)?;
     out.gauge("process_id", "The id of the process.", u64::from(std::process::id()))?;

@@ -50,7 +50,10 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
     out.counter("backup_failures_total", "Operations on backups that have failed.", failures)
 }
 
-fn encode_disk_cache(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> fmt::Result {
+pub(super) fn encode_disk_cache(
+    out: &mut MetricsEncoder<'_>,
+    storage: &ObjectStorage,
+) -> fmt::Result {
     let cache = storage.disk_cache();
     let bytes = cache.map_or(0, |cache| cache.bytes());
     out.gauge("tier_disk_cache_bytes", "Disk space of the cache for objects.", bytes)?;

@@ -61,7 +61,10 @@ impl ObjectStorage {
     ///
     /// Returns [`ObjectStorageError`] if a setting is invalid, a store denies access, or the restore of
     /// the data directory is incomplete.
-    pub(super) fn open(config: &Config) -> Result<Self, ObjectStorageError> {
+    pub(super) fn open(
+        config: &Config,
+        is_chosen: &dyn Fn(&str) -> bool,
+    ) -> Result<Self, ObjectStorageError> {
         if config.data_dir.join(RESTORE_MARKER).exists() {
             return Err(ObjectStorageError(format!(
                 "data directory {}: its restore is incomplete; run `robust-server restore` again",
@@ -69,7 +72,7 @@ impl ObjectStorage {
             )));
         }
 
-        let disk_cache = open_disk_cache(config);
+        let disk_cache = open_disk_cache(config, is_chosen);
         let tier_store = open_store_with_cache("tier.url", &config.tier.url, config, disk_cache)?;
         let backup_store = open_store("backup.url", &config.backup.url, config)?;
         let mut is_available = true;
@@ -198,7 +201,7 @@ fn open_store_with_cache(
 }
 
 /// Deletes the disk cache of the last run, and returns a new one if this node needs one.
-fn open_disk_cache(config: &Config) -> Option<Arc<DiskCache>> {
+fn open_disk_cache(config: &Config, is_chosen: &dyn Fn(&str) -> bool) -> Option<Arc<DiskCache>> {
     // The files must also go if the cache has been disabled since, because nothing else erases them.
     let directory = config.data_dir.join(DISK_CACHE_DIRECTORY);
     if directory.exists()
@@ -219,12 +222,16 @@ fn open_disk_cache(config: &Config) -> Option<Arc<DiskCache>> {
     // The storage engine reports a data directory that cannot be opened.
     let files = RealFs::open(&config.data_dir).ok()?;
     let disk_bytes = files.space().map_or(u64::MAX, |space| space.total);
-    Some(DiskCache::new(Arc::new(files), disk_cache_options(tier, disk_bytes)))
+    Some(DiskCache::new(Arc::new(files), disk_cache_options(tier, is_chosen, disk_bytes)))
 }
 
-fn disk_cache_options(config: &TierConfig, disk_bytes: u64) -> DiskCacheOptions {
+fn disk_cache_options(
+    config: &TierConfig,
+    is_chosen: &dyn Fn(&str) -> bool,
+    disk_bytes: u64,
+) -> DiskCacheOptions {
     let mut max_bytes = config.disk_cache_bytes.0;
-    if max_bytes == TierConfig::default().disk_cache_bytes.0 {
+    if !is_chosen("tier.disk_cache_bytes") {
         max_bytes = max_bytes.min(disk_bytes / DISK_PER_CACHE);
     }
 
@@ -410,11 +417,14 @@ mod tests {
     #[test]
     fn default_disk_cache_follows_the_size_of_the_disk() {
         let limits = |disk_bytes| {
-            let options = disk_cache_options(&TierConfig::default(), disk_bytes);
+            let options = disk_cache_options(&TierConfig::default(), &|_| false, disk_bytes);
             [options.max_bytes, options.min_free_bytes]
         };
         assert_eq!(limits(100 << 20), [10 << 20, 15 << 20]);
         assert_eq!(limits(1 << 40), [10 << 30, 8 << 30]);
+
+        let chosen = disk_cache_options(&TierConfig::default(), &|_| true, 100 << 20);
+        assert_eq!(chosen.max_bytes, 10 << 30);
     }
 
     #[test]

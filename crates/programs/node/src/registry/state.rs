@@ -54,19 +54,24 @@ pub struct ServerState {
 }
 
 impl ServerState {
-    /// Reads the keys and tests the object stores. Blocks.
+    /// Reads the keys and tests the object stores. Blocks. `is_chosen` tells whether the operator has
+    /// set a key of the configuration, even if to its default.
     ///
     /// # Errors
     ///
     /// Returns [`ServerStateError`] if one of them cannot be used.
-    pub fn open(config: &Config) -> Result<Arc<Self>, ServerStateError> {
+    pub fn open(
+        config: &Config,
+        #[cfg_attr(not(feature = "standard"), expect(unused_variables, reason = "it has no tier"))]
+        is_chosen: &dyn Fn(&str) -> bool,
+    ) -> Result<Arc<Self>, ServerStateError> {
         let leaf_links = leaf_links::configured(config);
         Ok(Arc::new(Self {
             protocols: Protocols(protocols::configured(config, leaf_links.clone()).into()),
             leaf_links,
             secrets: Arc::new(SecretKeys::load(&config.security)?),
             #[cfg(feature = "standard")]
-            object_storage: Arc::new(ObjectStorage::open(config)?),
+            object_storage: Arc::new(ObjectStorage::open(config, is_chosen)?),
             #[cfg(feature = "standard")]
             allow_list: Arc::new(AllowList::new(&config.security)),
             imports: Arc::default(),

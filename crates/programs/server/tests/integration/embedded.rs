@@ -252,9 +252,9 @@ fn servers_have_their_own_exports() {
 #[test]
 fn key_of_one_server_does_not_apply_to_another() {
     let mut config = Config::default();
-    let without_key = ServerState::open(&config).unwrap();
+    let without_key = ServerState::open(&config, &|_| false).unwrap();
     config.security.encryption_key_command = vec!["echo".to_owned(), "k".repeat(32)];
-    let with_key = ServerState::open(&config).unwrap();
+    let with_key = ServerState::open(&config, &|_| false).unwrap();
 
     let stored = |state: &ServerState| state.secrets.encrypt("ada", "sesame".to_owned()).unwrap();
     assert!(stored(&with_key).starts_with("encrypted:"));

@@ -11,7 +11,7 @@ fn serve() -> (SocketAddr, Arc<ServerStatus>) {
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = socket.local_addr().unwrap();
     let config = config::Config::default();
-    let state = node::registry::ServerState::open(&config).unwrap();
+    let state = node::registry::ServerState::open(&config, &|_| false).unwrap();
     let status = ServerStatus::new("1.2.3", &Arc::default(), 64, state);
     admin_http::serve(status.clone(), vec![(socket, None)], &config).unwrap();
     (address, status)

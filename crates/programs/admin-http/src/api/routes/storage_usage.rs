@@ -75,6 +75,7 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
     let record_bytes_in_wal = record_bytes.saturating_sub(size("data_file"));
     let wal_bytes = size("wal").saturating_sub(record_bytes_in_wal).min(non_record_bytes);
 
+    let cache_bytes = totals.load.value("tier_disk_cache_bytes");
     Ok(Json(DiskUsage {
         stream_bytes,
         queue_bytes,
@@ -82,7 +83,8 @@ async fn disk(cx: ApiContext) -> ApiResult<Json<DiskUsage>> {
         wal_bytes,
         reserve_bytes,
         other_bytes: non_record_bytes - wal_bytes,
-        total_bytes,
+        object_cache_bytes: (cache_bytes > 0).then_some(cache_bytes),
+        total_bytes: total_bytes + cache_bytes,
         uncompressed_bytes: (uncompressed as f64 * replicas) as u64,
     }))
 }
