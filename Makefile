@@ -342,6 +342,9 @@ bench-serial: build python-clients ## benchmarks: measure the work per message t
 bench-catch-up: build python-clients ## benchmarks: measure the bytes and the time that a replica needs to catch up (needs root; BENCH_ARGS=--help)
 	unshare --mount $(CACHE)/venv/bin/python bench/cluster/catch_up.py --server $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
 
+bench-zones: build clients ## benchmarks: count the bytes that cross zones, and the requests to the object store (BENCH_ARGS=--help)
+	$(CACHE)/venv/bin/python bench/cluster/zones.py --server $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
+
 bench-volume: build clients ## benchmarks: count the bytes that gigabytes of records write to the disk, with the background work (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/storage/volume.py $(BENCH_ARGS)
 

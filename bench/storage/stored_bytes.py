@@ -19,11 +19,9 @@ import argparse
 import contextlib
 import functools
 import itertools
-import json
 import os
 import random
 import statistics
-import struct
 import sys
 import tempfile
 import time
@@ -32,8 +30,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests/interop"))
 from benchlib.environment import log_progress
-from benchlib.pipelined import mqtt_client, nats_client, receive
+from benchlib.pipelined import mqtt_client, nats_client
 from benchlib.servers import ProcessUsage
+from benchlib.telemetry import DEVICES, await_acks, publishes, random_bytes, readings
 from harness import kafka
 from harness.mqtt_packets import packet, text
 from harness.s3 import to_toml
@@ -41,7 +40,7 @@ from harness.server import Server
 from harness.tier import metric, with_jetstream
 from harness.waiting import wait_until
 
-DEVICES, BURST, BURSTS_IN_FLIGHT = 100, 200, 4
+BURST, BURSTS_IN_FLIGHT = 200, 4
 # The keys take several times the cache for decompressed blocks, so most gets miss it.
 KEYS = 300_000
 # With this limit, a deletion makes the server flush its whole WAL.
@@ -65,35 +64,8 @@ def started(binary, settings):
             yield server
 
 
-def readings():
-    rng = random.Random(1)
-    for index in itertools.count():
-        values = {
-            "ts": 1798850000000 + index * 17,
-            "temperature": round(rng.gauss(21, 2), 2),
-            "humidity": round(rng.gauss(45, 5), 1),
-            "battery": rng.randint(80, 99),
-            "status": "ok",
-        }
-        yield json.dumps(values).encode()
-
-
-def random_bytes(size):
-    return map(random.Random(1).randbytes, itertools.repeat(size))
-
-
-def publishes(payloads, devices=range(DEVICES)):
-    for index, (payload, device) in enumerate(zip(payloads, itertools.cycle(devices))):
-        topic = text(f"factory/line1/sensor-{device:05}/data")
-        yield packet(0x32, topic + struct.pack(">H", index % 60_000 + 1) + payload)
-
-
 def in_bursts(packets, count):
     return [b"".join(itertools.islice(packets, BURST)) for _ in range(count // BURST)]
-
-
-def await_acks(client, count):
-    assert receive(client, 4 * count)[::4] == b"\x40" * count, "a publish was not acknowledged"
 
 
 def send(server, bursts, count, rate=float("inf")):
