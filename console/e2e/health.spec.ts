@@ -79,6 +79,8 @@ test("a chat is connected only if it accepts a test message", async ({ page }) =
     await fill(dialog, { "Webhook URL": `${url}/hook` });
     await button(dialog, "Save and send a test message").click();
     await expect(page.getByRole("region", { name: "Chats" })).toContainText("Running");
+    // The connector runs once it is saved, which is before the test message is sent.
+    await expect.poll(() => bodies.length).toBeGreaterThan(0);
     expect(JSON.parse(bodies[0] ?? "").text).toContain("test");
   } finally {
     chat.closeAllConnections();
