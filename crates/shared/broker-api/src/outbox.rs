@@ -68,12 +68,19 @@ impl Outbox {
         }
     }
 
+    #[inline]
     fn share(&mut self, frame: &Bytes) {
         self.ready_bytes += self.buffer.len() + frame.len();
         if !self.buffer.is_empty() {
-            self.ready.push(self.buffer.split().freeze());
+            self.push_buffer();
         }
         self.ready.push(frame.clone());
+    }
+
+    /// It is out of line, because the batches of a fetch directly follow each other.
+    #[inline(never)]
+    fn push_buffer(&mut self) {
+        self.ready.push(self.buffer.split().freeze());
     }
 
     /// Reports messages from the peer that are dropped, and for which it expects no acknowledgement.

@@ -164,9 +164,15 @@ impl Writer {
     #[inline]
     fn close(&mut self) {
         if !self.open.is_empty() {
-            self.closed_bytes += self.open.len();
-            self.chunks.push(self.open.split().freeze());
+            self.push_open();
         }
+    }
+
+    /// It is out of line, because most shared pieces directly follow another one.
+    #[inline(never)]
+    fn push_open(&mut self) {
+        self.closed_bytes += self.open.len();
+        self.chunks.push(self.open.split().freeze());
     }
 }
 

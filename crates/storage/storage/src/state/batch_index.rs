@@ -11,7 +11,7 @@ use std::borrow::Cow;
 
 use super::log::Extent;
 use super::subjects::Column;
-use super::wal_batches::{WalBatch, WalBatches};
+use super::wal_batches::{self, WalBatch, WalBatches};
 use crate::engine::Offset;
 
 /// Maps the offsets of one log to extents and WAL batches.
@@ -84,6 +84,36 @@ impl<'a, P> BatchView<'a, P> {
     /// Returns the index of the record at `offset` within the batch.
     pub(super) fn index(&self, offset: Offset) -> usize {
         usize::try_from(offset.saturating_sub(self.base)).unwrap_or(usize::MAX)
+    }
+}
+
+/// Iterates over the WAL batches of an index. At most one of the two parts has any.
+///
+/// A chain of adapters would cost a call and a copy of the view for each batch that is read.
+struct BatchViews<'a, P> {
+    single: Option<BatchView<'a, P>>,
+    many: wal_batches::Iter<'a, P>,
+}
+
+impl<'a, P> Iterator for BatchViews<'a, P> {
+    type Item = BatchView<'a, P>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        match self.many.next() {
+            Some(batch) => Some(BatchView::of(batch)),
+            None => self.single.take(),
+        }
+    }
+}
+
+impl<P> DoubleEndedIterator for BatchViews<'_, P> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        match self.many.next_back() {
+            Some(batch) => Some(BatchView::of(batch)),
+            None => self.single.take(),
+        }
     }
 }
 
@@ -242,10 +272,8 @@ impl<P> BatchIndex<P> {
     /// Iterates in order over the batches that end at or after `offset`.
     pub(super) fn from(&self, offset: Offset) -> impl DoubleEndedIterator<Item = BatchView<'_, P>> {
         let single = self.0.batch().filter(|batch| batch.last >= offset);
-        let many = self.0.many().into_iter();
-        single
-            .into_iter()
-            .chain(many.flat_map(move |many| many.wal.from(offset)).map(BatchView::of))
+        let many = self.0.many().map(|many| many.wal.from(offset)).unwrap_or_default();
+        BatchViews { single, many }
     }
 
     /// Iterates in order over the batches that begin below `offset`.
@@ -254,10 +282,8 @@ impl<P> BatchIndex<P> {
         offset: Offset,
     ) -> impl DoubleEndedIterator<Item = BatchView<'_, P>> {
         let single = self.0.batch().filter(|batch| batch.base < offset);
-        let many = self.0.many().into_iter();
-        single
-            .into_iter()
-            .chain(many.flat_map(move |many| many.wal.below(offset)).map(BatchView::of))
+        let many = self.0.many().map(|many| many.wal.below(offset)).unwrap_or_default();
+        BatchViews { single, many }
     }
 
     /// Returns the subject slot of a record, if its batch has one slot per record.

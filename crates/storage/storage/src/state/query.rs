@@ -899,7 +899,10 @@ impl<P: Location> Log<P> {
         let mut located: Vec<LocatedBatch<P>> = Vec::new();
         let mut bytes = 0;
         let mut previous_whole_column = None;
-        for batch in self.index.from(from).take_while(|batch| is_stable(batch.base)) {
+        for batch in self.index.from(from) {
+            if !is_stable(batch.base) {
+                break;
+            }
             // A batch without visible records remains only for the queues and cursors that pin it.
             if !page.limits.include_pinned && batch.hidden {
                 continue;

@@ -4,7 +4,7 @@
 //! list is compacted when more than half of its entries are gaps, so removal has a constant
 //! amortized cost.
 
-use std::collections::VecDeque;
+use std::collections::{VecDeque, vec_deque};
 
 use super::subjects::Column;
 use crate::engine::Offset;
@@ -48,6 +48,31 @@ impl<P> WalBatch<P> {
     }
 }
 
+/// Iterates over a range of [`WalBatches`], and skips the gaps. The default range is empty.
+#[derive(smart_default::SmartDefault)]
+pub(super) struct Iter<'a, P>(vec_deque::Iter<'a, WalBatch<P>>);
+
+impl<'a, P> Iterator for Iter<'a, P> {
+    type Item = &'a WalBatch<P>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let batch = self.0.next()?;
+            if batch.location.is_some() {
+                return Some(batch);
+            }
+        }
+    }
+}
+
+impl<P> DoubleEndedIterator for Iter<'_, P> {
+    #[inline]
+    fn next_back(&mut self) -> Option<Self::Item> {
+        self.0.rfind(|batch| batch.location.is_some())
+    }
+}
+
 /// The unflushed batches of one log, in offset order.
 #[derive(Debug, smart_default::SmartDefault)]
 pub(super) struct WalBatches<P> {
@@ -72,14 +97,14 @@ impl<P> WalBatches<P> {
     }
 
     /// Iterates in order over the batches that end at or after `offset`.
-    pub(super) fn from(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &WalBatch<P>> {
-        self.batches.range(self.search(offset)..).filter(|batch| batch.location.is_some())
+    pub(super) fn from(&self, offset: Offset) -> Iter<'_, P> {
+        Iter(self.batches.range(self.search(offset)..))
     }
 
     /// Iterates in order over the batches that begin below `offset`.
-    pub(super) fn below(&self, offset: Offset) -> impl DoubleEndedIterator<Item = &WalBatch<P>> {
+    pub(super) fn below(&self, offset: Offset) -> Iter<'_, P> {
         let end = self.batches.partition_point(|batch| batch.base < offset);
-        self.batches.range(..end).filter(|batch| batch.location.is_some())
+        Iter(self.batches.range(..end))
     }
 
     /// Appends a batch. Returns `false` if it does not begin after the last batch.
