@@ -278,7 +278,7 @@ impl Outbound {
                 self.pending.push(outgoing);
                 return Ok(());
             }
-            let is_offset_queued = self.pending.push_offset(*position, limits);
+            let is_offset_queued = self.pending.push_offset(position, limits);
             if is_offset_queued {
                 return Ok(());
             }

@@ -1,5 +1,6 @@
 //! Messages and their deliveries to subscribers and consumers.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -22,7 +23,7 @@ pub struct Message {
     /// both. Publishing to the alias replies to the requester.
     pub reply_alias: OnceLock<Subject>,
     /// The log and offset of the message, once it is committed. See [`Reread`].
-    pub position: OnceLock<DeliveryTag>,
+    pub position: CommittedPosition,
     /// Set if the message is the output of a shared consumer.
     pub envelope: Option<Box<crate::ConsumerEnvelope>>,
     /// Encoded frames, shared by receivers with the same encoding.
@@ -38,7 +39,7 @@ impl Message {
             record,
             publisher,
             reply_alias: OnceLock::new(),
-            position: OnceLock::new(),
+            position: CommittedPosition::default(),
             envelope: None,
             frames: FrameCache::default(),
         }
@@ -56,6 +57,68 @@ impl Message {
     /// Returns the approximate memory of the message in bytes, without its cached frames.
     pub fn memory(&self) -> usize {
         size_of::<Self>() + self.address.memory() + self.record.memory()
+    }
+}
+
+/// The position of a message in its log, which is set at most once.
+///
+/// Nearly every stored message sets it, and a [`OnceLock`] needs about 80 instructions for that.
+#[derive(Debug, smart_default::SmartDefault)]
+pub struct CommittedPosition {
+    /// The first writer claims the position by setting this.
+    #[default(AtomicU64::new(Self::UNSET))]
+    source: AtomicU64,
+    /// It is written last, so a reader that finds it also finds the source.
+    #[default(AtomicU64::new(Self::UNSET))]
+    offset: AtomicU64,
+}
+
+impl CommittedPosition {
+    const UNSET: u64 = u64::MAX;
+
+    /// Returns the position, or `None` before the commit.
+    #[inline]
+    pub fn get(&self) -> Option<DeliveryTag> {
+        let offset = self.offset.load(Ordering::Acquire);
+        let source = self.source.load(Ordering::Relaxed);
+        (offset != Self::UNSET).then_some(DeliveryTag { source, offset })
+    }
+
+    /// Sets the position, unless it has been set before.
+    #[inline]
+    pub fn set(&self, DeliveryTag { source, offset }: DeliveryTag) {
+        let relaxed = Ordering::Relaxed;
+        if self.source.compare_exchange(Self::UNSET, source, relaxed, relaxed).is_ok() {
+            self.offset.store(offset, Ordering::Release);
+        }
+    }
+}
+
+impl From<Option<DeliveryTag>> for CommittedPosition {
+    #[inline]
+    fn from(position: Option<DeliveryTag>) -> Self {
+        position.map_or_else(Self::default, |tag| Self {
+            source: tag.source.into(),
+            offset: tag.offset.into(),
+        })
+    }
+}
+
+impl wire::Wire for CommittedPosition {
+    fn encode(&self, out: &mut wire::Encoder) {
+        self.get().encode(out);
+    }
+
+    fn decode(input: &mut wire::Decoder<'_>) -> wire::Result<Self> {
+        Option::<DeliveryTag>::decode(input).map(Self::from)
+    }
+
+    fn absent() -> Option<Self> {
+        Some(Self::default())
+    }
+
+    fn is_absent(&self) -> bool {
+        self.get().is_none()
     }
 }
 

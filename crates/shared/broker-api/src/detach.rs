@@ -13,7 +13,7 @@ pub fn detached(message: &Message) -> Arc<Message> {
     let record = message.record.clone();
     let mut copy = Message::new(address, record, message.publisher);
     copy.reply_alias.clone_from(&message.reply_alias);
-    copy.position.clone_from(&message.position);
+    copy.position = message.position.get().into();
     detach(&mut copy);
     Arc::new(copy)
 }

@@ -97,7 +97,9 @@ pub use coordinator::{
     TransactionalIds, Uncommitted, UnsubscribedStream,
 };
 pub use copies::{InheritDenies, Original};
-pub use delivery::{Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch};
+pub use delivery::{
+    CommittedPosition, Delivery, DeliveryTag, FrameCache, Matched, Message, Reread, RereadBatch,
+};
 pub use destination::{Destination, Spread, StreamKey};
 pub use detach::{detach, detach_record, detached, detached_address};
 pub use direct::{

@@ -67,7 +67,7 @@ impl RoundTrips {
         // The position and the alias can have been set since the message was copied.
         if let Some(copy) = self.last_copy.upgrade()
             && self.last_message.as_ptr() == Arc::as_ptr(message)
-            && copy.position == message.position
+            && copy.position.get() == message.position.get()
             && copy.reply_alias == message.reply_alias
         {
             let empty = Message::new(Address::Queue(Bytes::new()), Record::default(), None);

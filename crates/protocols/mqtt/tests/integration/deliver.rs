@@ -213,7 +213,7 @@ fn slow_subscriber(limits: Limits) -> Script {
 /// Returns a QoS 1 delivery to a clean session of the message that is stored at `offset`.
 fn committed(topic: &'static str, offset: u64) -> Delivery {
     let delivery = Delivery { settled: true, ..live(topic, AtLeastOnce) };
-    delivery.message.position.get_or_init(|| tag(offset));
+    delivery.message.position.set(tag(offset));
     delivery
 }
 

@@ -75,6 +75,7 @@ pub(crate) fn put_length(out: &mut Vec<u8>, length: usize) {
     out.put_u32_le(u32::try_from(length).expect("a frame is at most 264 MiB"));
 }
 
+#[inline]
 pub(crate) fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_length(out, bytes.len());
     out.put_slice(bytes);

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::iter::{EncodedRecord, RecordView, put_varint, records, varlong_bytes, write_varlong};
+use super::iter::{EncodedRecord, RecordView, put_varint, put_varlong, records, varlong_bytes};
 use super::{
     BROKER_BUILT, BatchError, BatchHeader, BuiltBy, CONTROL, HEADER_BYTES, LENGTH_FROM, MAGIC,
     reseal,
@@ -290,13 +290,12 @@ fn put_batch<T: AsRef<[u8]>>(
 fn put_record(out: &mut impl BufMut, timestamp_delta: i64, offset_delta: i32, tail: &[u8]) {
     let length =
         1 + varlong_bytes(timestamp_delta) + varlong_bytes(offset_delta.into()) + tail.len();
-    // The length, the attributes and the two deltas take at most 5, 1, 10 and 5 bytes.
-    let mut head = [0; 21];
     let length = i32::try_from(length).expect("a record is bounded far below 2 GiB");
-    let mut end = write_varlong(&mut head, 0, length.into()) + 1;
-    end = write_varlong(&mut head, end, timestamp_delta);
-    end = write_varlong(&mut head, end, offset_delta.into());
-    out.put_slice(head.get(..end).unwrap_or_default());
+    put_varlong(out, length.into());
+    // A record has no attributes.
+    out.put_slice(&[0]);
+    put_varlong(out, timestamp_delta);
+    put_varlong(out, offset_delta.into());
     out.put_slice(tail);
 }
 

@@ -341,19 +341,14 @@ pub fn put_varint(out: &mut impl BufMut, number: i32) {
     put_unsigned(out, u64::from(((number << 1) ^ (number >> 31)).cast_unsigned()));
 }
 
-/// Writes a zigzag number into `out` at position `at`, and returns the position after it.
-pub(super) fn write_varlong(out: &mut [u8], mut at: usize, number: i64) -> usize {
-    let mut rest = ((number << 1) ^ (number >> 63)).cast_unsigned();
-    while let Some(byte) = out.get_mut(at) {
-        at += 1;
-        *byte = (rest & 0x7F) as u8;
-        rest >>= 7;
-        if rest == 0 {
-            break;
-        }
-        *byte |= 0x80;
+/// Appends a zigzag number. The common ones, of one or two bytes, need no loop and no call.
+#[inline(always)]
+pub(super) fn put_varlong(out: &mut impl BufMut, number: i64) {
+    match ((number << 1) ^ (number >> 63)).cast_unsigned() {
+        zigzag @ 0..0x80 => out.put_slice(&[zigzag as u8]),
+        zigzag @ 0x80..0x4000 => out.put_slice(&[zigzag as u8 | 0x80, (zigzag >> 7) as u8]),
+        zigzag => put_unsigned(out, zigzag),
     }
-    at
 }
 
 fn put_unsigned(out: &mut impl BufMut, mut number: u64) {
@@ -369,7 +364,7 @@ pub(crate) fn varint_length(number: i32) -> usize {
     varlong_bytes(number.into())
 }
 
-/// Returns the number of bytes that [`write_varlong`] writes.
+/// Returns the number of bytes that [`put_varlong`] appends.
 pub(super) fn varlong_bytes(number: i64) -> usize {
     let unsigned = ((number << 1) ^ (number >> 63)).cast_unsigned();
     (64 - (unsigned | 1).leading_zeros() as usize).div_ceil(7)

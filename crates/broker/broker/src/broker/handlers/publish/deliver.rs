@@ -101,7 +101,7 @@ impl TenantHandle {
         position: Option<LogPosition>,
     ) -> u32 {
         if let Some(LogPosition { log, offset, is_stored: true }) = position {
-            message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
+            message.position.set(DeliveryTag { source: log.0, offset });
         }
 
         let persistent = message.record.is_persistent();

@@ -363,7 +363,7 @@ fn note_stream_position(pending: &PendingPublish) {
     // Streams take their messages only from the exchange that all protocols share.
     let can_be_in_stream = shared_route(&pending.route, pending.chained_routes()).shared;
     if can_be_in_stream && let Some((log, offset)) = pending.record.position() {
-        pending.message.position.get_or_init(|| DeliveryTag { source: log.0, offset });
+        pending.message.position.set(DeliveryTag { source: log.0, offset });
     }
 }
 
