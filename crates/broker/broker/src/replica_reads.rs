@@ -222,6 +222,11 @@ impl LocalReplicas {
         Ok(self.replica(shard)?.applied_state()?)
     }
 
+    /// Returns the bytes that a log takes on this node's disk, or `None` without an open replica.
+    pub fn local_bytes(&self, shard: ShardId, log: u64) -> Option<u64> {
+        self.replica(shard).ok()?.local_bytes(LogId(log))
+    }
+
     /// Checks that a fetch should ask for permits for a shard.
     ///
     /// # Errors

@@ -89,7 +89,8 @@ fn check_topic(
 /// Handles DescribeLogDirs. It reads the partitions that the client can describe, page by page.
 ///
 /// As in Kafka, a broker lists only its own replicas, and their sizes leave out the records that are
-/// only in the object tier (KIP-405). The sizes are those on the leader of each shard.
+/// only in the object tier (KIP-405). The leaders authorize the listing, and the router fills in the
+/// sizes of this node's replicas.
 pub(crate) async fn describe_log_dirs(
     request: DescribeLogDirsRequest,
     cx: TaskContext,

@@ -443,9 +443,13 @@ pub struct PartitionContents {
     pub records: u64,
     /// The approximate size of the stored records in bytes.
     pub bytes: u64,
-    /// For [`StreamDetail::LocalBytes`], the space that the records take on the leader's disk, in
-    /// bytes. It is 0 if their shard has not answered.
+    /// For [`StreamDetail::LocalBytes`], the space that the records take on the disk, in bytes. It is
+    /// that of the client's node if it has a replica, or else the leader's. It is 0 if their shard has
+    /// not answered.
     pub local_bytes: u64,
+    /// For [`StreamDetail::LocalBytes`], the id of the log in the shard's engine, by which a router finds
+    /// the size of its own replica.
+    pub stored_log: Option<u64>,
     /// The number of shared consumers.
     pub consumers: u64,
     /// The id and the first offset of the recent epochs, oldest first (ADR 111). They are listed only

@@ -195,6 +195,12 @@ impl ReadableReplica for JournalReplica {
         Ok(AppliedState { engine, index, snapshots })
     }
 
+    fn local_bytes(&self, log: storage::LogId) -> Option<u64> {
+        let parts = Some(self.shared.lock()).filter(|front| !front.is_closed)?.parts.clone();
+        let engine = JournalEngine::replicated(parts, None, self.shared.is_inline);
+        Some(engine.local_bytes(log))
+    }
+
     fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>) {
         let mut front = self.shared.lock();
         if front.waiting_readers.len() < WAITING_READERS_MAX {

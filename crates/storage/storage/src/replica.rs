@@ -147,6 +147,10 @@ pub trait ReadableReplica: Send + Sync {
     /// Returns [`Unreadable`] if such a read could differ from one on the leader.
     fn applied_state(&self) -> Result<AppliedState, Unreadable>;
 
+    /// Returns [`Engine::local_bytes`] of this replica, even if it is incomplete or damaged. Returns `None`
+    /// if it is closed.
+    fn local_bytes(&self, log: crate::LogId) -> Option<u64>;
+
     /// Calls `wake` on any thread once the entry at `index` is applied. It must not block. The caller
     /// needs a time limit, because `wake` is dropped if too many calls wait, or if the replica closes.
     fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>);

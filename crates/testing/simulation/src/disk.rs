@@ -193,6 +193,10 @@ impl ReadableReplica for SimulatedReplica {
         })
     }
 
+    fn local_bytes(&self, log: storage::LogId) -> Option<u64> {
+        self.inner.local_bytes(log)
+    }
+
     fn on_applied(&self, index: u64, wake: Box<dyn FnOnce() + Send>) {
         self.inner.on_applied(index, wake);
     }

@@ -45,6 +45,7 @@ pub(crate) fn fill_contents(
     fill_bounds(engine, log, contents);
     if *detail == StreamDetail::LocalBytes {
         contents.local_bytes = engine.local_bytes(log);
+        contents.stored_log = Some(engine.shared_log(log).0);
     }
     let StreamDetail::Contents { subjects, deleted } = detail else { return Ok(()) };
     if contents.records == 0 {

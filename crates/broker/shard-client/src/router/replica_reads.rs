@@ -18,6 +18,7 @@ use broker::{
 };
 use broker_api::{
     ConnId, Now, Read, ReadRequest, Reply, RequestError, RequestId, ShardId, ShardRequest,
+    StreamPage,
 };
 
 use super::ShardRouter;
@@ -185,12 +186,29 @@ impl ShardRouter {
         cx: &mut Context<'_>,
         conn: ConnId,
         id: RequestId,
-        reply: Reply,
+        mut reply: Reply,
     ) {
+        if let Reply::StreamDetails(page) = &mut reply {
+            self.use_local_sizes(page);
+        }
+
         if self.replica_reads.fetches.is_empty() {
             self.paths.emit(cx, conn, Output::Reply(id, reply));
         } else {
             self.use_permits(cx, (conn, id), reply);
+        }
+    }
+
+    /// Replaces the leaders' sizes on the disk by those of the replicas on this node.
+    #[inline(never)]
+    fn use_local_sizes(&self, page: &mut StreamPage) {
+        let Some(replicas) = &self.replica_reads.replicas else { return };
+        for details in &mut page.partitions {
+            if let Some(log) = details.contents.stored_log
+                && let Some(bytes) = replicas.local.local_bytes(details.shard, log)
+            {
+                details.contents.local_bytes = bytes;
+            }
         }
     }
 

@@ -44,6 +44,10 @@ impl ReadableReplica for Follower {
             .map_or_else(|| Ok(AppliedState { engine: self.engine.clone(), index, snapshots }), Err)
     }
 
+    fn local_bytes(&self, log: LogId) -> Option<u64> {
+        Some(self.engine.local_bytes(log))
+    }
+
     fn on_applied(&self, _: u64, wake: Box<dyn FnOnce() + Send>) {
         self.state.lock().unwrap().waiting.push(wake);
     }
