@@ -255,6 +255,13 @@ impl LocalReplicas {
         }
     }
 
+    /// Notes that the leader of a shard has not answered, so that [`Self::check`] fails for a while.
+    pub fn pause_without_leader(&self, now: Instant, shard: ShardId) {
+        if let Some(local) = self.lock().get_mut(&shard) {
+            local.pause = Some(Pause { until: now + PAUSE, index: 0, reason: Fallback::NoLeader });
+        }
+    }
+
     /// Reads the permitted records, or begins a wait. It never blocks. `notify` is called on any
     /// thread when the wait ends, unless the replica closes first.
     ///

@@ -41,7 +41,10 @@ pub(crate) fn begin(
         AnyRequest::ListOffsets(request) => spawn(list_offsets::handle, request, cx),
         AnyRequest::Metadata(request) => spawn(metadata::handle, request, cx),
         AnyRequest::FindCoordinator(request) => find_coordinator::find(request, cx),
-        AnyRequest::ApiVersions(_) => HandlerResult::respond(versions::response()),
+        AnyRequest::ApiVersions(request) => {
+            cx.redirects.set_software(request.client_software_name.as_str());
+            HandlerResult::respond(versions::response())
+        }
         AnyRequest::CreateTopics(request) => spawn(topics::create, request, cx),
         AnyRequest::DeleteTopics(request) => spawn(topics::delete, request, cx),
         AnyRequest::InitProducerId(request) => spawn(init_producer_id::handle, request, cx),

@@ -3,7 +3,9 @@
 //! Every fetch is a full fetch here, because [`crate::fetch_session`] has expanded an incremental one.
 //! Stored batches are sent without copying.
 
-use broker_api::{Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, Reply, StreamRef};
+use broker_api::{
+    Close, Isolation, Node, Read, ReadItem, ReadOutcome, ReadRequest, Reply, StreamRef,
+};
 use bytes::Bytes;
 use kafka_codec::messages::fetch_request::FetchPartition;
 use kafka_codec::messages::fetch_response::{FetchableTopicResponse, PartitionData};
@@ -15,7 +17,7 @@ use crate::error;
 use crate::handler::{HandlerResult, PendingRequest, RequestContext, RequestStatus};
 use crate::placement::leader_epoch;
 use crate::produce::signed;
-use crate::read_replica::ReplicaPlan;
+use crate::read_replica::{FollowerAnswer, ReplicaPlan};
 
 /// The maximum response size, regardless of the client's limit (Kafka's `fetch.max.bytes`).
 const RESPONSE_BYTES_MAX: usize = 57_671_680;
@@ -143,14 +145,44 @@ impl PendingRequest for PendingFetch {
     ) -> RequestStatus {
         let outcomes = if let Reply::Read(outcomes) = reply { outcomes } else { Vec::new() };
         if self.replicas.is_some() {
-            self.name_preferred_replicas(&outcomes, cx);
+            return self.respond_with_replicas(outcomes, cx);
         }
         RequestStatus::respond(self.build_response(outcomes, cx.version()))
     }
 }
 
 impl PendingFetch {
+    /// Completes a fetch that names a rack, and tells the client where to send the next one.
     #[inline(never)]
+    fn respond_with_replicas(
+        &mut self,
+        outcomes: Vec<ReadOutcome>,
+        cx: &mut RequestContext<'_>,
+    ) -> RequestStatus {
+        let answer = self.replicas.as_ref().map_or(FollowerAnswer::Unchanged, |plan| {
+            plan.follower_answer(&outcomes, cx.redirects)
+        });
+        self.name_preferred_replicas(&outcomes, cx);
+        let mut response = self.build_response(outcomes, cx.version());
+
+        let partitions = response.responses.iter_mut().flat_map(|topic| &mut topic.partitions);
+        match answer {
+            FollowerAnswer::Unchanged => {}
+            FollowerAnswer::NameItself => partitions
+                .filter(|result| result.error_code == 0 && result.preferred_read_replica < 0)
+                .for_each(|result| result.preferred_read_replica = cx.node().id()),
+            FollowerAnswer::HideErrors => partitions
+                .filter(|result| result.error_code == ErrorCode::NotLeaderOrFollower.number())
+                .for_each(|result| result.error_code = 0),
+            FollowerAnswer::Disconnect => {
+                let reason = "the leaders of the fetched partitions do not answer this follower, so \
+                              the consumer must fetch from them";
+                return RequestStatus::Close(Close::Rejected(reason.to_owned()));
+            }
+        }
+        RequestStatus::respond(response)
+    }
+
     fn name_preferred_replicas(&mut self, outcomes: &[ReadOutcome], cx: &mut RequestContext<'_>) {
         let Some(plan) = &self.replicas else { return };
         let now = cx.now.instant;

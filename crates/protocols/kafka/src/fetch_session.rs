@@ -169,8 +169,10 @@ impl FetchSession {
                     cached.rank = self.next_rank;
                 }
 
+                // A follower that hides an error reports no offsets, and the client must see that.
                 let has_news = offsets_changed
                     || has_records
+                    || partition.high_watermark < 0
                     || partition.error_code != 0
                     || partition.preferred_read_replica >= 0;
                 !is_incremental || has_news

@@ -7,12 +7,23 @@
 //! A client returns to the leader if it cannot use the preferred replica. It is then served there for a
 //! while, so that it does not go back and forth. It also returns after a rebalance, but has then read
 //! records meanwhile, and is sent back at once.
+//!
+//! The libraries differ in what keeps them on a follower, and in what makes them leave it:
+//!
+//! | Library | Stays after a response | Returns to the leader after |
+//! |---|---|---|
+//! | Java, librdkafka | That names no replica | An error of the partition |
+//! | franz-go | That names no replica | A disconnect |
+//! | kafka-python | That names the follower | A response without an error that names no replica |
+//!
+//! librdkafka and franz-go drop the records of a response that names a replica, so no answer suits all.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    Peer, ReadItem, ReadOutcome, ReplicaChoice, ReplicaOutcome, ShardId, ShardNodes, StreamRef,
+    Peer, ReadItem, ReadOutcome, ReplicaChoice, ReplicaOutcome, RequestError, ShardId, ShardNodes,
+    StreamRef,
 };
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -27,9 +38,39 @@ const REDIRECTS_BYTES_MAX: usize = 1 << 20;
 /// The estimated memory of a redirect without the name of its topic.
 const REDIRECT_BYTES: usize = 160;
 
+/// kafka-python gets an error for one in this many failed fetches. Only an error makes it refresh its
+/// metadata, which it must do if it takes this node for the leader.
+const FAILURES_PER_ERROR: u8 = 3;
+
+/// The library of a client, as far as it needs its own answers from a follower.
+#[derive(Clone, Copy, Debug, Default)]
+enum Library {
+    #[default]
+    Other,
+    FranzGo,
+    /// It has the number of failed fetches since the last success or error.
+    KafkaPython {
+        failures: u8,
+    },
+}
+
+/// What a follower adds to the response of a fetch, so that the client stays or leaves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FollowerAnswer {
+    /// The response stays as it is.
+    Unchanged,
+    /// The partitions without an error or a redirect name this node.
+    NameItself,
+    /// The partitions have no records in place of their errors.
+    HideErrors,
+    /// The connection is closed in place of a response.
+    Disconnect,
+}
+
 /// The recent redirects of a connection, by topic and partition.
 #[derive(Debug, Default)]
 pub(crate) struct Redirects {
+    library: Library,
     recent: HashMap<(StreamRef, u32), Redirect>,
     bytes: usize,
     /// The time at which all of them have expired.
@@ -50,6 +91,15 @@ impl Redirects {
     /// Returns the estimated memory in bytes.
     pub(crate) fn memory(&self) -> usize {
         self.bytes
+    }
+
+    /// Notes the `client_software_name` of an ApiVersions request (KIP-511).
+    pub(crate) fn set_software(&mut self, name: &str) {
+        self.library = match name {
+            "kgo" => Library::FranzGo,
+            "kafka-python" => Library::KafkaPython { failures: 0 },
+            _ => Library::Other,
+        };
     }
 
     /// Returns the shards from whose preferred replica the client has returned without reading anything.
@@ -138,7 +188,7 @@ impl ReplicaPlan {
         }
 
         if redirects.expires_at.is_some_and(|at| at <= now) {
-            *redirects = Redirects::default();
+            *redirects = Redirects { library: redirects.library, ..Redirects::default() };
         }
         let failed = redirects.failed_shards(now, items, epoch);
         plan.preferred.retain(|(shard, _)| !failed.contains(shard));
@@ -149,6 +199,34 @@ impl ReplicaPlan {
     pub(crate) fn choice(&self) -> Box<ReplicaChoice> {
         let redirected = self.preferred.iter().map(|(shard, _)| *shard).collect();
         Box::new(ReplicaChoice { local: self.local.clone(), redirected })
+    }
+
+    /// Returns the answer that keeps the client on this follower, or that sends it to the leaders if
+    /// this node has reached none of them.
+    pub(crate) fn follower_answer(
+        &self,
+        outcomes: &[ReadOutcome],
+        redirects: &mut Redirects,
+    ) -> FollowerAnswer {
+        if self.local.is_empty() {
+            return FollowerAnswer::Unchanged;
+        }
+
+        let has_failed = outcomes
+            .iter()
+            .all(|outcome| matches!(outcome.error, Some(RequestError::ShardUnavailable)));
+        match &mut redirects.library {
+            Library::FranzGo if has_failed => FollowerAnswer::Disconnect,
+            Library::FranzGo | Library::Other => FollowerAnswer::Unchanged,
+            Library::KafkaPython { failures } if has_failed => {
+                *failures = (*failures + 1) % FAILURES_PER_ERROR;
+                if *failures == 0 { FollowerAnswer::Unchanged } else { FollowerAnswer::HideErrors }
+            }
+            Library::KafkaPython { failures } => {
+                *failures = 0;
+                FollowerAnswer::NameItself
+            }
+        }
     }
 
     /// Returns the preferred replica if the item at `position` is redirected, and records that the

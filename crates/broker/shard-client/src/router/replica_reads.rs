@@ -29,6 +29,13 @@ use crate::worker::{Output, WorkerSink};
 
 /// The time after the end of a fetch's own wait at which its leaders count as unreachable.
 const PERMIT_WAIT: Duration = Duration::from_secs(2);
+/// The longest wait of a fetch that any record ends. A longer one would delay the detection of
+/// unreachable leaders, and an early empty response costs the client only another request.
+const IDLE_WAIT_MS: u64 = 1_000;
+/// The longest wait of a fetch, and its [`PERMIT_WAIT`], shortly after a leader has not answered. The
+/// leader can send the client back here until it has noticed that this node is cut off.
+const PROBE_WAIT_MS: u64 = 100;
+const PROBE_PERMIT_WAIT: Duration = Duration::from_millis(400);
 /// The time for which a fetch waits until the replicas have applied the indexes of its permits.
 const APPLY_WAIT: Duration = Duration::from_millis(100);
 /// The time for which a fetch waits for a reader thread, including its downloads.
@@ -165,18 +172,30 @@ impl ShardRouter {
             |shard| self.paths.get(shard).is_some_and(|it| it.gateway.epoch().is_none());
         choice.local.retain(|shard| !is_abandoned && is_follower(*shard) && shards.contains(shard));
         let has_follower = !choice.local.is_empty();
+        let mut is_probe = false;
         choice.local.retain(|shard| {
             let checked = replicas.local.check(now.instant, *shard);
+            is_probe |= checked == Err(Fallback::NoLeader);
             checked.inspect_err(|reason| replicas.local.count_fallback(*reason)).is_ok()
         });
         if choice.local.is_empty() && choice.redirected.is_empty() {
             read.replicas = None;
         }
 
-        if has_follower {
-            let wait = Duration::from_millis(read.wait_ms.min(u32::MAX.into())) + PERMIT_WAIT;
-            self.replica_reads.insert(id, Fetch::Permitting(read.clone(), now.instant + wait));
+        if !has_follower {
+            return;
         }
+
+        let (wait_ms_max, permit_wait) = if is_probe {
+            (PROBE_WAIT_MS, PROBE_PERMIT_WAIT)
+        } else if read.min_bytes <= 1 {
+            (IDLE_WAIT_MS, PERMIT_WAIT)
+        } else {
+            (u32::MAX.into(), PERMIT_WAIT)
+        };
+        read.wait_ms = read.wait_ms.min(wait_ms_max);
+        let deadline = now.instant + Duration::from_millis(read.wait_ms) + permit_wait;
+        self.replica_reads.insert(id, Fetch::Permitting(read.clone(), deadline));
     }
 
     /// Passes the final reply of the shards to a session, unless it has permits to read first.
@@ -319,6 +338,9 @@ impl ShardRouter {
     fn abandon(&mut self, cx: &mut Context<'_>, fetch: FetchId, read: Read) {
         if let Some(replicas) = &self.replica_reads.replicas {
             replicas.local.count_fallback(Fallback::NoLeader);
+            for shard in read.replicas.iter().flat_map(|choice| &choice.local) {
+                replicas.local.pause_without_leader(cx.now.instant, *shard);
+            }
         }
         self.replica_reads.insert(fetch, Fetch::Abandoned);
 

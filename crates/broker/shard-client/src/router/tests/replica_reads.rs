@@ -125,7 +125,7 @@ impl Node {
         };
         let choice = ReplicaChoice { local: vec![SHARD], redirected: Vec::new() };
         let read = Read::immediate(partitions.iter().map(item).collect(), 9_000);
-        let read = Read { wait_ms: 500, replicas: Some(choice.into()), ..read };
+        let read = Read { wait_ms: 5_000, replicas: Some(choice.into()), ..read };
         self.fixture.request(Some(id), ReadRequest::Batches(read).into());
     }
 
@@ -216,7 +216,7 @@ fn fetch_fails_once_when_its_leader_does_not_answer_in_time() {
     let mut node = Node::new();
     node.fetch(1, &[0]);
     let (id, _) = node.leader_request();
-    (0..24).for_each(|_| node.fixture.advance(100));
+    (0..29).for_each(|_| node.fixture.advance(100));
     assert!(node.fixture.replies().is_empty());
 
     node.fixture.advance(100);
@@ -226,6 +226,19 @@ fn fetch_fails_once_when_its_leader_does_not_answer_in_time() {
     node.fixture.reply(1, id, super::outcome(0, &[77]));
     assert!(node.fixture.replies().is_empty());
     assert_eq!(node.fixture.router.replica_reads.memory(), 0);
+}
+
+#[test]
+fn fetch_fails_quickly_only_for_a_while_after_a_leader_has_not_answered() {
+    let mut node = Node::new();
+    let time_to_fail = |id| {
+        node.fetch(id, &[0]);
+        (1..=40).find(|_| {
+            node.fixture.advance(100);
+            !node.fixture.replies().is_empty()
+        })
+    };
+    assert_eq!([1, 2, 3, 4, 5, 6].map(time_to_fail), [30, 5, 5, 5, 5, 30].map(Some));
 }
 
 #[test]

@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use broker_api::{
-    ClusterNode, CurrentTopology, Node, NodeEndpoint, ReadOutcome, ReadRequest, ReplicaChoice,
-    ReplicaOutcome, Reply, Request, ShardId, ShardNodes, ShardReplica, StreamRef, Topology,
+    Close, ClusterNode, CurrentTopology, Node, NodeEndpoint, ReadOutcome, ReadRequest,
+    ReplicaChoice, ReplicaOutcome, Reply, Request, RequestError, ShardId, ShardNodes, ShardReplica,
+    StreamRef, Topology,
 };
-use kafka_codec::AnyResponse;
 use kafka_codec::messages::fetch_request::{FetchPartition, FetchTopic};
-use kafka_codec::messages::{FetchRequest, FetchResponse};
+use kafka_codec::messages::{ApiVersionsRequest, FetchRequest, FetchResponse};
+use kafka_codec::{AnyResponse, ErrorCode};
 
 use super::client::TestClient;
 
@@ -44,14 +45,8 @@ fn request(rack: &str, current_leader_epoch: i32) -> FetchRequest {
     FetchRequest { rack_id: rack.into(), topics, ..Default::default() }
 }
 
-/// Answers a fetch as a leader without new records does. Returns the session's choice and its response.
-fn fetch(client: &mut TestClient, request: FetchRequest) -> (ReplicaChoice, FetchResponse) {
-    client.send(request, 12).unwrap();
-    let (token, Request::Read(ReadRequest::Batches(read))) = client.take_request() else {
-        panic!()
-    };
-    let choice = *read.replicas.unwrap_or_default();
-    let outcome = ReadOutcome {
+fn empty_outcome() -> ReadOutcome {
+    ReadOutcome {
         stream: StreamRef::Name("t".into()),
         partition: 0,
         error: None,
@@ -59,8 +54,46 @@ fn fetch(client: &mut TestClient, request: FetchRequest) -> (ReplicaChoice, Fetc
         unstable: 0,
         start: 0,
         batches: Vec::new(),
-        replica: choice.redirected.contains(&SHARD).then(|| ReplicaOutcome::Redirect(SHARD).into()),
+        replica: None,
+    }
+}
+
+/// Connects a client of a library to the follower in the zone `b`.
+fn connect_to_follower(software: &'static str) -> TestClient {
+    let mut client = connect(2, topology());
+    let versions = ApiVersionsRequest {
+        client_software_name: software.into(),
+        client_software_version: "1".into(),
+        ..Default::default()
     };
+    client.send(versions, 3).unwrap();
+    client.response();
+    client
+}
+
+/// Answers a fetch as a router whose leader is unreachable does. Returns the partition's error code.
+fn fetch_without_leader(client: &mut TestClient, request: FetchRequest) -> Result<i16, Close> {
+    client.send(request, 12).unwrap();
+    let (token, _) = client.take_request();
+    let outcome = ReadOutcome { error: Some(RequestError::ShardUnavailable), ..empty_outcome() };
+    client.reply(token, Reply::Read(vec![outcome]))?;
+
+    let AnyResponse::Fetch(response) = client.response() else { panic!() };
+    let partition = &response.responses[0].partitions[0];
+    assert_eq!(partition.preferred_read_replica, -1);
+    Ok(partition.error_code)
+}
+
+/// Answers a fetch as a leader without new records does. Returns the session's choice and its response.
+fn fetch(client: &mut TestClient, request: FetchRequest) -> (ReplicaChoice, FetchResponse) {
+    client.send(request, 12).unwrap();
+    let (token, Request::Read(ReadRequest::Batches(read))) = client.take_request() else {
+        panic!()
+    };
+    let choice = *read.replicas.unwrap_or_default();
+    let replica =
+        choice.redirected.contains(&SHARD).then(|| ReplicaOutcome::Redirect(SHARD).into());
+    let outcome = ReadOutcome { replica, ..empty_outcome() };
     client.reply(token, Reply::Read(vec![outcome])).unwrap();
     let AnyResponse::Fetch(response) = client.response() else { panic!() };
     (choice, response)
@@ -137,4 +170,32 @@ fn incremental_fetch_reports_a_partition_whose_only_news_is_its_preferred_replic
     let session_id = full.session_id;
     let next = FetchRequest { session_id, session_epoch: 1, topics: Vec::new(), ..request("b", 9) };
     assert_eq!(preferred(&mut client, next), 2);
+}
+
+#[test]
+fn follower_names_itself_only_to_kafka_python() {
+    for (software, expected) in [("kafka-python", 2), ("kgo", -1), ("librdkafka", -1)] {
+        let mut client = connect_to_follower(software);
+        assert_eq!(preferred(&mut client, request("b", 9)), expected, "{software}");
+    }
+}
+
+#[test]
+fn follower_without_a_leader_disconnects_only_franz_go() {
+    let fail = |software| fetch_without_leader(&mut connect_to_follower(software), request("b", 9));
+    assert!(matches!(fail("kgo"), Err(Close::Rejected(_))));
+    assert_eq!(fail("librdkafka").unwrap(), ErrorCode::NotLeaderOrFollower.number());
+}
+
+#[test]
+fn follower_without_a_leader_gives_kafka_python_two_empty_results_before_each_error() {
+    let mut client = connect_to_follower("kafka-python");
+    let (_, full) = fetch(&mut client, FetchRequest { session_epoch: 0, ..request("b", 9) });
+    let session_id = full.session_id;
+    let codes = [1, 2, 3, 4].map(|session_epoch| {
+        let next =
+            FetchRequest { session_id, session_epoch, topics: Vec::new(), ..request("b", 9) };
+        fetch_without_leader(&mut client, next).unwrap()
+    });
+    assert_eq!(codes, [0, 0, ErrorCode::NotLeaderOrFollower.number(), 0]);
 }
