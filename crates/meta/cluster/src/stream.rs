@@ -3,14 +3,12 @@
 //! A frame is a length of 4 bytes, in network order, and that many bytes.
 
 use std::io::{self, IoSlice};
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use consensus::{BoxFuture, Connection, FRAME_BYTES_MAX, FrameReceiver, FrameSender};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio_rustls::TlsStream;
 
 use crate::metrics::Counters;
@@ -82,6 +80,11 @@ impl PeerStream {
         read_frame(&mut self.tls, MESSAGE_BYTES_MAX).await
     }
 
+    /// Returns the connection as a stream of bytes.
+    pub fn into_io(self) -> impl AsyncRead + AsyncWrite + Unpin + Send {
+        self.tls
+    }
+
     /// Returns the connection as an exchange of frames.
     pub fn into_frames(mut self) -> Connection {
         if let TlsStream::Server(stream) = &mut self.tls {
@@ -101,46 +104,6 @@ impl PeerStream {
             sender: Box::new(Counted(writer, counters.clone())),
             receiver: Box::new(Counted(reader, counters.clone())),
         }
-    }
-}
-
-impl AsyncRead for PeerStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        out: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tls).poll_read(context, out)
-    }
-}
-
-impl AsyncWrite for PeerStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.tls).poll_write(context, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.tls).poll_write_vectored(context, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tls).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.tls).poll_shutdown(context)
     }
 }
 

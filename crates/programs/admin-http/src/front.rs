@@ -139,7 +139,7 @@ impl ClusterFront {
         let accept = move |stream: cluster::PeerStream| {
             if let Some(kernel) = weak.upgrade().and_then(|front| front.kernel(stream.shard())) {
                 // The other node tries again when its connection is dropped.
-                let _ = kernel.streams.try_send(Box::new(stream));
+                let _ = kernel.streams.try_send(Box::new(stream.into_io()));
             }
         };
         front.node.set_handler(Purpose::Admin, Arc::new(accept));
@@ -397,7 +397,7 @@ impl ClusterFront {
                     } else {
                         None
                     };
-                    Box::new(self.node.connect_to_leader(Purpose::Admin, shard).await?)
+                    Box::new(self.node.connect_to_leader(Purpose::Admin, shard).await?.into_io())
                 }
             };
 
@@ -416,7 +416,7 @@ impl ClusterFront {
         purpose: Purpose,
     ) -> io::Result<AdminStream> {
         let _permit = self.node_handshakes.acquire().await;
-        Ok(Box::new(self.node.connect(name, purpose, 0).await?))
+        Ok(Box::new(self.node.connect(name, purpose, 0).await?.into_io()))
     }
 
     /// Like [`Self::connect`], but waits for the end of a failover.

@@ -57,7 +57,7 @@ pub fn serve_node_metrics(status: &Arc<ServerStatus>, runtime: Handle) {
     let accept = move |stream: PeerStream| {
         let Some(status) = status.upgrade() else { return };
         runtime.spawn(async move {
-            let mut stream: AdminStream = Box::new(stream);
+            let mut stream: AdminStream = Box::new(stream.into_io());
             let answered = timeout(Detail::All.timeout(), async {
                 match receive(&mut stream).await? {
                     Detail::Load => send(&mut stream, &own_load(&status)?).await,

@@ -95,7 +95,8 @@ pub fn source(
 pub fn accept(node: &Node, shards: Arc<Shards>) {
     let accept = move |stream: PeerStream| {
         let shard = stream.shard();
-        if let Err(error) = participant::start(&shards, shard, Channel(Box::new(stream))) {
+        if let Err(error) = participant::start(&shards, shard, Channel(Box::new(stream.into_io())))
+        {
             tracing::warn!(shard, %error, "failed to start the thread of a backup");
         }
     };

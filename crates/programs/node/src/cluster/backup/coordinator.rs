@@ -106,7 +106,7 @@ impl ClusterSource {
                 io::Error::other(format!("failed to reach shard {shard}: {error}; {advice}"))
             })?;
         let node = stream.peer_name().to_owned();
-        Ok(ShardLeader { shard, node, channel: Channel(Box::new(stream)) })
+        Ok(ShardLeader { shard, node, channel: Channel(Box::new(stream.into_io())) })
     }
 }
 
