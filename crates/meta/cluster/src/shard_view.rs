@@ -32,6 +32,8 @@ pub struct ShardMember {
     pub is_voter: bool,
     /// `true` if the replica follows the leader closely, and has all records.
     pub is_in_sync: bool,
+    /// `true` if it has missed two heartbeats. It stays in sync until the leader's lease has passed.
+    pub is_silent: bool,
     /// The number of committed entries that the replica lacks, or `None` until it has answered the
     /// current leader.
     pub lag: Option<u64>,

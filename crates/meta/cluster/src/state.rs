@@ -49,7 +49,7 @@ impl LocalReplica {
 
         let status = shard.status();
         let epoch = epoch_with_quorum(&shard.leadership());
-        report.members = members_of(&status, epoch.is_some());
+        report.members = members_of(&status, epoch.is_some(), timing);
         report.catch_up = CatchUp::of(&status, shard.id(), epoch, timing.lease());
         let is_full = replica.health() == ReplicaHealth::Full;
         let full_disk = is_full.then(|| DISK_FULL.to_owned());
@@ -76,11 +76,13 @@ impl LocalReplica {
 }
 
 /// Returns the members of a shard, ordered by name.
-fn members_of(status: &ShardStatus, leads: bool) -> Vec<ShardMember> {
+fn members_of(status: &ShardStatus, leads: bool, timing: Timing) -> Vec<ShardMember> {
+    let silence_max = timing.heartbeat + timing.heartbeat_round();
     let member = |member: &MemberStatus| ShardMember {
         node: member.member.name.clone(),
         is_voter: member.is_voter,
         is_in_sync: member.is_in_sync,
+        is_silent: member.silence.is_some_and(|silence| silence > silence_max),
         lag: if leads { lag_of(member, status) } else { None },
         is_lost: false,
         is_changing_voters: status.is_changing_voters,
@@ -284,7 +286,7 @@ impl NodeState {
 
         let mut nodes = self.refresh_nodes(report, status.as_ref(), epoch, now);
         let members = match &status {
-            Some(status) => members_of(status, is_leader),
+            Some(status) => members_of(status, is_leader, self.timing),
             None => Vec::new(),
         };
 

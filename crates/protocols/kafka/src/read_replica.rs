@@ -251,8 +251,11 @@ impl ReplicaPlan {
 
 /// Returns the one of `brokers` that leads a shard, or else one whose replica is in sync. Clients accept
 /// only such a node, because Metadata lists it as a broker and as an online replica.
+///
+/// A silent replica is left out, because a client may have just returned from it. Its next fetch there
+/// could wait behind a Metadata request, which a node that is cut off does not answer.
 fn preferred_broker(shard: &ShardNodes, brokers: &[Broker]) -> Option<i32> {
-    let in_sync = shard.replicas.iter().filter(|replica| replica.is_in_sync);
+    let in_sync = shard.replicas.iter().filter(|replica| replica.is_in_sync && !replica.is_silent);
     let mut candidates = shard.leader.into_iter().chain(in_sync.map(|replica| replica.node));
     candidates.find(|id| brokers.iter().any(|broker| broker.id == *id))
 }

@@ -47,6 +47,8 @@ pub struct ShardReplica {
     pub is_voter: bool,
     /// `true` if its node is online, and it keeps up with the leader.
     pub is_in_sync: bool,
+    /// `true` if it has missed two heartbeats of the leader, so that it may be cut off.
+    pub is_silent: bool,
     /// The number of committed log entries that it lacks, or `None` until it has answered the
     /// current leader.
     pub lag_entries: Option<u64>,

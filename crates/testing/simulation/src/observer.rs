@@ -17,7 +17,7 @@ const DECISION_AGE_MAX: Duration = Duration::from_secs(1);
 /// Publishes the leaders and the replicas of the data shards to the kernels and the sessions.
 pub(crate) fn publish_topology(world: &World) {
     let number = |node: usize| node as i32 + 1;
-    let replica = |node| ShardReplica { node, is_voter: true, is_in_sync: true, lag_entries: None };
+    let replica = |node| ShardReplica { node, is_voter: true, is_in_sync: true, ..<_>::default() };
     let describe = |id| ShardNodes {
         id,
         leader: world.leader(id).map(number),

@@ -88,6 +88,7 @@ fn nodes_of_shard(view: &ClusterView, shard: &ShardView) -> ShardNodes {
             node: node.number,
             is_voter: true,
             is_in_sync,
+            is_silent: member.is_silent,
             lag_entries: member.lag,
         })
     };

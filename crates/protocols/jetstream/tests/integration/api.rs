@@ -260,6 +260,7 @@ fn join_cluster(node: &mut Node) {
         node,
         is_voter: node != 3,
         is_in_sync: node != 2,
+        is_silent: false,
         lag_entries: Some(4),
     };
     let shard =

@@ -131,12 +131,14 @@ fn only_a_follower_in_the_zone_of_the_consumer_asks_for_permits() {
 }
 
 #[test]
-fn replica_is_not_offered_when_it_lags_or_serves_no_clients() {
+fn replica_is_not_offered_when_it_lags_is_silent_or_serves_no_clients() {
     let mut lagging = topology();
     lagging.shards[0].replicas[1].is_in_sync = false;
+    let mut silent = topology();
+    silent.shards[0].replicas[1].is_silent = true;
     let mut draining = topology();
     draining.nodes[1].is_serving = false;
-    for cluster in [lagging, draining] {
+    for cluster in [lagging, silent, draining] {
         assert_eq!(preferred(&mut connect(1, cluster), request("b", 9)), -1);
     }
 }
