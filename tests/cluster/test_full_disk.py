@@ -1,26 +1,36 @@
-"""A cluster whose disks other files have filled."""
+"""A cluster whose disks are full, or nearly so."""
 
 import contextlib
 import shutil
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from harness import amqp, tier
+from harness import amqp, kafka, tier
 from harness.cluster import SETTLE_TIMEOUT, Cluster
 from harness.erasure import write_topic
 from harness.full_disk import check_remedies
 from harness.s3 import to_toml
 from harness.waiting import wait_until
+from harness.zones import READ_BYTES
+from network import REMOTE_CLIENTS
 from operations import PERSISTENT
 
 pytestmark = pytest.mark.slow
 
+MIB = 1 << 20
+RECORDS_PER_MIB = MIB // tier.RECORD_BYTES
 
-def found_on_own_disks(stack, cluster, size):
-    """Starts three nodes of `cluster`, each on a tmpfs of `size`, and returns the leader."""
+
+def found_on_own_disks(stack, cluster, size, zones=()):
+    """Starts three nodes of `cluster`, each on a tmpfs of `size` and in its one of `zones`. Returns the leader."""
     stack.enter_context(contextlib.closing(cluster))
-    for node in [cluster.add() for _ in range(3)]:
+    nodes = [cluster.add() for _ in range(3)]
+    for node, zone in zip(nodes, zones):
+        node.settings = node.settings | {"zone": zone}
+    for node in nodes:
         node.data.mkdir(exist_ok=True)
         mount = ["mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "tmpfs", node.data]
         if subprocess.run(mount, capture_output=True, check=False).returncode:
@@ -111,3 +121,66 @@ def test_deleted_topic_frees_all_disks_although_one_node_is_behind(tmp_path):
         wait_until(lambda: all(map(has_space, cluster.nodes)), "every node has freed the space", 90, interval=0.5)
         cluster.hand_over(behind)
         tier.check_kafka(behind, "kept", kept.sent)
+
+
+def used_share(node):
+    usage = shutil.disk_usage(node.data)
+    return usage.used / usage.total
+
+
+def write_steadily(writer, is_done):
+    """Writes about 1 MiB per second until `is_done` is set."""
+    while not is_done.wait(0.125):
+        writer.write(RECORDS_PER_MIB // 8)
+
+
+def test_follower_in_another_zone_returns_to_nearly_full_disks_through_a_slow_link_under_load(network, tmp_path):
+    timing = {"heartbeat_interval": "400ms", "election_timeout": "2s", "retained_log_bytes": "4MiB"}
+    more = to_toml({"storage.segment_bytes": "4MiB", "storage.flush_threshold_segments": 2}) + REMOTE_CLIENTS
+    cluster = Cluster(tmp_path, network, more=more, settings=timing)
+    with contextlib.ExitStack() as stack:
+        leader = found_on_own_disks(stack, cluster, "512m", zones="abc")
+        follower = cluster.others(leader)[0]
+        write_topic(leader, "events", {})
+        writer = tier.Writer(leader, "events", **{"bootstrap.servers": kafka.bootstrap(*cluster.nodes)})
+        while used_share(leader) < 0.78:
+            writer.write(4 * RECORDS_PER_MIB)
+        cluster.settle()
+
+        first = writer.sent
+        consumer = tier.kafka_reader(leader, "events", first, rack=follower.settings["zone"])
+        stack.callback(consumer.close)
+        # The limit also applies to the producer, whose node is the leader.
+        for node in cluster.nodes:
+            network.limit(node, 4 * MIB)
+        is_done = threading.Event()
+        writing = stack.enter_context(ThreadPoolExecutor(1)).submit(write_steadily, writer, is_done)
+        stack.callback(is_done.set)
+
+        def consume(mebibytes):
+            nonlocal first
+            end = first + mebibytes * RECORDS_PER_MIB
+            tier.expect_records(consumer, range(first, end))
+            first = end
+
+        consume(3)
+        assert follower.metric(READ_BYTES) > 0
+        follower.stop()
+        consume(20)
+        follower.start()
+        cluster.settle()
+        assert follower.metric("robust_cluster_snapshots_received_total") >= 1
+
+        is_done.set()
+        writing.result()
+        assert writer.acknowledged == writer.sent
+        tier.expect_records(consumer, range(first, writer.sent))
+        assert all(0.75 < used_share(node) < 0.95 for node in cluster.nodes), list(map(used_share, cluster.nodes))
+
+        # The replica that has returned has every record, and serves its zone again.
+        network.heal()
+        before = follower.metric(READ_BYTES)
+        reader = tier.kafka_reader(leader, "events", rack=follower.settings["zone"])
+        stack.callback(reader.close)
+        tier.expect_records(reader, range(writer.sent))
+        assert follower.metric(READ_BYTES) - before > 0.9 * writer.sent * tier.RECORD_BYTES

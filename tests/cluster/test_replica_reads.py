@@ -2,16 +2,20 @@
 
 import contextlib
 import os
+import time
 from pathlib import Path
 
 import confluent_kafka
 import pytest
+from kafka import KafkaAdminClient, KafkaConsumer, TopicPartition
 
-from harness import kafka
+from harness import kafka, tier
 from harness.cluster import HOME, SETTLE_TIMEOUT, Cluster
 from harness.librdkafka import new_topic, settings, write
+from harness.s3 import to_toml
 from harness.waiting import TIMEOUT, wait_until
 from harness.zones import FALLBACKS, READ_BYTES
+from network import REMOTE_CLIENTS
 
 TIMING = {"heartbeat_interval": "400ms", "election_timeout": "2s"}
 PARTITIONS, RECORDS, VALUE_BYTES = 3, 24, 64 << 10
@@ -38,11 +42,29 @@ def fill(node, topic):
 
 
 @contextlib.contextmanager
-def consumer_in(zone, bootstrap, topic, offset=confluent_kafka.OFFSET_BEGINNING):
+def consumer_in(zone, bootstrap, topic, offset=confluent_kafka.OFFSET_BEGINNING, partitions=PARTITIONS):
     options = {"client.rack": zone, "group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
     with contextlib.closing(confluent_kafka.Consumer(settings(bootstrap, options))) as consumer:
-        consumer.assign([confluent_kafka.TopicPartition(topic, number, offset) for number in range(PARTITIONS)])
+        consumer.assign([confluent_kafka.TopicPartition(topic, number, offset) for number in range(partitions)])
         yield consumer
+
+
+@contextlib.contextmanager
+def python_consumer_in(zone, bootstrap, topic):
+    """Yields a function that polls the first partition with kafka-python for some seconds, and returns the values."""
+    consumer = KafkaConsumer(
+        bootstrap_servers=kafka.bootstrap(bootstrap), client_rack=zone, auto_offset_reset="earliest"
+    )
+    with contextlib.closing(consumer):
+        consumer.assign([TopicPartition(topic, 0)])
+        yield lambda seconds: [record.value for part in consumer.poll(1000 * seconds).values() for record in part]
+
+
+@contextlib.contextmanager
+def librdkafka_consumer_in(zone, bootstrap, topic):
+    """Like `python_consumer_in`."""
+    with consumer_in(zone, bootstrap, topic, partitions=1) as consumer:
+        yield lambda seconds: [message.value() for message in consumer.consume(1, seconds) if not message.error()]
 
 
 def take(consumer, count, seconds=TIMEOUT):
@@ -86,6 +108,77 @@ def test_offset_after_the_end_is_reset(zoned):
     write(first, "short", b"only")
     with consumer_in("b", first, "short", offset=100) as consumer:
         assert take(consumer, 1) == [[b"only"], [], []]
+
+
+@pytest.mark.slow
+def test_kafka_python_stays_in_its_zone_at_the_end_of_the_log(zoned):
+    first = zoned.nodes[0]
+    new_topic(first, "tail")
+    with contextlib.closing(KafkaAdminClient(bootstrap_servers=kafka.bootstrap(first))) as admin:
+        leader_id = admin.describe_topics(["tail"])[0]["partitions"][0]["leader_id"]
+        brokers = admin.describe_cluster()["brokers"]
+    zone = next(broker["rack"] for broker in brokers if broker["broker_id"] != leader_id)
+    follower = zoned.nodes["abc".index(zone)]
+
+    def reads():
+        return follower.metric(READ_BYTES) + follower.metric(FALLBACKS)
+
+    with python_consumer_in(zone, first, "tail") as poll:
+        for value in (b"first", b"second", b"third"):
+            # The time covers two fetches that end without a record.
+            assert poll(1.2) == []
+            before = reads()
+            write(first, "tail", value)
+            assert poll(TIMEOUT) == [value]
+            assert reads() > before, f"{value} did not come from {follower}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reader", [python_consumer_in, librdkafka_consumer_in], ids=["kafka-python", "librdkafka"])
+def test_consumer_soon_leaves_a_follower_that_is_cut_off(network, tmp_path, reader):
+    # The follower counts as in sync for over ten seconds after the fault.
+    timing = TIMING | {"election_timeout": "6s"}
+    with contextlib.closing(Cluster(tmp_path, network, more=REMOTE_CLIENTS, settings=timing)) as cluster:
+        leader = cluster.found(zones="abc").settle()
+        follower = cluster.others(leader)[0]
+        new_topic(leader, "cut")
+        write(leader, "cut", b"before")
+        with reader(follower.settings["zone"], leader, "cut") as poll:
+            assert poll(TIMEOUT) == [b"before"]
+            assert follower.metric(READ_BYTES) + follower.metric(FALLBACKS) > 0
+
+            for other in cluster.others(follower):
+                network.drop(other, follower)
+                network.drop(follower, other)
+            cut_at = time.monotonic()
+            write(leader, "cut", b"after")
+            assert poll(SETTLE_TIMEOUT) == [b"after"]
+            assert time.monotonic() - cut_at < 8
+
+
+@pytest.mark.slow
+def test_each_broker_reports_the_size_of_its_own_replica(tmp_path):
+    records = 64
+    more = to_toml(tier.SMALL | {"tier.url": f"file://{tmp_path}/tier", "tier.upload_within": "2s"})
+    with contextlib.closing(Cluster(tmp_path, more=more, settings=TIMING)) as cluster:
+        leader = cluster.found().settle()
+        # Only this node keeps its uploaded records.
+        retaining = cluster.others(leader)[0]
+        retaining.stop()
+        retaining.more = more.replace('local_max_age = "0s"', 'local_max_age = "1h"')
+        retaining.start()
+        leader = cluster.settle()
+        new_topic(leader, "sized")
+        tier.Writer(leader, "sized").write(records)
+
+        with contextlib.closing(KafkaAdminClient(bootstrap_servers=kafka.bootstrap(leader))) as admin:
+
+            def local_records():
+                directories = [one for broker in admin.describe_log_dirs(["sized"]) for one in broker["log_dirs"]]
+                sizes = [directory["topics"][0]["partitions"][0]["partition_size"] for directory in directories]
+                return sorted(size // tier.RECORD_BYTES for size in sizes)
+
+            wait_until(lambda: local_records() == [0, 0, records], "only one replica has the records", 30, 0.2)
 
 
 @pytest.mark.slow
