@@ -26,6 +26,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(10);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// The longest time for which the scan delays other maintenance, unless one part takes longer.
 const TURN_MAX: Duration = Duration::from_millis(100);
+/// A pass includes the young data files only if it can read them in this time.
+const YOUNG_FILES_TIME_MAX: Duration = Duration::from_secs(10);
 /// The number of bytes that a smaller read counts as.
 const READ_BYTES_MIN: u64 = 4096;
 /// The time by which a pass can fall behind half of its rate before it is late. It yields to clients,
@@ -80,6 +82,7 @@ impl Maintenance {
         }
         if self.scanner.parts.is_empty() {
             self.begin_scan();
+            self.omit_young_files(rate);
         }
 
         // Catch up on at most one second of reads, which is about the interval of maintenance. A
@@ -100,6 +103,22 @@ impl Maintenance {
         // Schedule the next pass. This takes effect only when the current one has no parts left.
         let pause = (now - self.scanner.started) / PAUSE_DIVISOR;
         self.scanner.next_pass = now + pause.clamp(PAUSE_MIN, PAUSE_MAX);
+    }
+
+    /// Leaves the young data files of a busy server to the next pass. Their checksums have just been
+    /// computed or verified, and retention or the tier often removes them soon. Most are still in the
+    /// page cache, where a read says nothing about the disk.
+    fn omit_young_files(&mut self, bytes_per_second: u64) {
+        let now_ms = self.now_ms();
+        let is_young = |id: FileId| self.turnover.is_young(id, now_ms);
+        let files = self.manifest.iter().flat_map(|manifest| &manifest.content().data_files);
+        let young_bytes: u64 =
+            files.filter(|(id, _)| is_young(**id)).map(|(_, meta)| meta.bytes).sum();
+
+        if young_bytes > bytes_per_second.saturating_mul(YOUNG_FILES_TIME_MAX.as_secs()) {
+            let parts = &mut self.scanner.parts;
+            parts.retain(|part| !matches!(part, ScanPart::DataFile(id) if is_young(*id)));
+        }
     }
 
     /// Treats the damage that a backup has found like that of the scan, if its file is still in use.

@@ -47,7 +47,12 @@ impl Turnover {
     /// Returns `true` if a file is young, and another young one has been removed recently.
     pub(super) fn expects_removal(&self, id: FileId, now_ms: i64) -> bool {
         self.early_removal_ms.is_some_and(|time_ms| is_recent(time_ms, now_ms))
-            && self.created_ms.get(&id).is_some_and(|created_ms| is_recent(*created_ms, now_ms))
+            && self.is_young(id, now_ms)
+    }
+
+    /// Returns `true` if a file that is not small has been written recently.
+    pub(super) fn is_young(&self, id: FileId, now_ms: i64) -> bool {
+        self.created_ms.get(&id).is_some_and(|created_ms| is_recent(*created_ms, now_ms))
     }
 }
 
