@@ -171,6 +171,15 @@ impl<T: Send + 'static> PendingRequest<T> {
     pub fn wait(self) -> Result<T, ObjectError> {
         self.0.recv().unwrap_or_else(|_| Err(cancelled()))
     }
+
+    /// Takes the result if the request has completed. It does not block.
+    pub(crate) fn try_result(&self) -> Option<Result<T, ObjectError>> {
+        match self.0.try_recv() {
+            Ok(result) => Some(result),
+            Err(mpsc::TryRecvError::Empty) => None,
+            Err(mpsc::TryRecvError::Disconnected) => Some(Err(cancelled())),
+        }
+    }
 }
 
 /// Sends a request for each item, several at a time, and returns the results in order. Blocks.

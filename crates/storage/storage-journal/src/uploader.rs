@@ -27,6 +27,7 @@ mod inherit;
 mod merge;
 mod object;
 mod ownership;
+mod pipeline;
 mod purge;
 mod salvage;
 pub(crate) mod sharing;
@@ -39,7 +40,8 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use storage::{Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
+use bytes::Bytes;
+use storage::{Committed, Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
 
 pub(crate) use self::garbage::retire;
 use self::garbage::{GarbageScan, Verdict};
@@ -62,6 +64,8 @@ use crate::tier::{ObjectTier, PendingRange};
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two steps while the recovery image waits for its upload.
 const IMAGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for which a step of the thread starts further uploads, before the other work has its turn.
+const UPLOAD_TIME: Duration = Duration::from_secs(2);
 /// The longest time between two checks of the claim.
 const CLAIM_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest pause after repeated failures, in retry intervals.
@@ -72,6 +76,8 @@ const EPOCH_MS: i64 = 86_400_000;
 const LOST_TESTS_MAX: usize = 4;
 /// The maximum number of extents in one write, which must fit into the queue of control writes.
 const WRITE_EXTENTS_MAX: usize = 8_192;
+
+type CommitResult = Result<Committed, SubmitError>;
 
 /// The reason why a step has failed. The next step repeats the work.
 #[derive(Debug, thiserror::Error)]
@@ -137,9 +143,11 @@ pub struct Uploader {
     read_state: Arc<ReadState>,
     engine: Arc<dyn Engine>,
     epoch: Option<CurrentEpoch>,
-    /// The number of the last object of the epoch.
+    /// The number of the last object id of the epoch that has been used or skipped.
     number: u32,
     pending: VecDeque<PendingRange>,
+    /// Zero without a thread, so that the work of a step does not depend on the time.
+    upload_time: Duration,
     garbage: GarbageScan,
     merges: MergeScan,
     image: Option<ImageUploads>,
@@ -191,6 +199,7 @@ impl Uploader {
             epoch: None,
             number: 0,
             pending: VecDeque::new(),
+            upload_time: Duration::ZERO,
             garbage: GarbageScan::default(),
             merges: MergeScan::default(),
             image: None,
@@ -232,6 +241,7 @@ impl Uploader {
     pub fn spawn(mut self) -> io::Result<UploaderHandle> {
         let is_stopped = Arc::new(AtomicBool::new(false));
         let handle = UploaderHandle(is_stopped.clone());
+        self.upload_time = UPLOAD_TIME;
 
         // If a copy from an origin is unfinished, raise its alarm now. The first step reports it
         // only after it has listed all objects, and the copy would look complete until then.
@@ -338,7 +348,8 @@ impl Uploader {
 
         self.merges.advance(self.tier, now_ms);
         let has_collected = self.collect_garbage(epoch, now_ms)?;
-        let is_merging = self.merge(epoch)?;
+        // Merges can wait, so they get only one turn for each pass over the backlog.
+        let is_merging = self.pending.is_empty() && self.merge(epoch)?;
 
         let has_changed = has_uploaded || has_replaced || has_collected || is_merging;
         if (has_changed || is_adopting)
@@ -828,45 +839,13 @@ impl Uploader {
         object: &mut BuiltObject,
     ) -> Result<PendingRequest<()>, SubmitError> {
         self.commit(vec![tier_rows::reserve(object.row.id)])?;
-        let name = epoch.object(object.row.id, object.row.length).name;
-        let content = std::mem::take(&mut object.content);
-        Ok(PendingRequest::start(|done| self.tier.store.put(&name, content, done)))
+        Ok(self.start_put(epoch, &object.row, std::mem::take(&mut object.content)))
     }
 
-    /// Uploads the next pending records. Returns `true` if there were any.
-    fn upload(&mut self, epoch: TierEpoch) -> Result<bool, UploadError> {
-        let options = self.tier.options;
-        let mut uploads = Vec::new();
-        while uploads.len() < options.upload_concurrency && !self.pending.is_empty() {
-            let mut builder = self.builder(epoch);
-            let mut logs = 0;
-            while logs < WRITE_EXTENTS_MAX
-                && let Some(range) = self.pending.front_mut()
-            {
-                let is_range_complete = builder.copy_local(range, options.object_bytes)?;
-                if !is_range_complete {
-                    // The object is full. The rest of the range stays pending for the next one.
-                    break;
-                }
-                self.pending.pop_front();
-                logs += 1;
-            }
-            if let Some(mut object) = builder.finish(ObjectSource::DataFiles)? {
-                uploads.push((self.put(epoch, &mut object)?, object));
-            }
-        }
-
-        let has_uploaded = !uploads.is_empty();
-        // Commit the objects in the order in which they were built, because a log must have no gap
-        // below its last committed extent.
-        for (request, object) in uploads {
-            request.wait()?;
-            // Record that the object exists, which saves its test before an eviction.
-            self.tier.lost().mark_not_lost(object.row.id);
-            self.commit(object.ops().collect())?;
-            self.read_state.maintenance_signal.notify();
-        }
-        Ok(has_uploaded)
+    /// Starts the upload of an object whose id is reserved.
+    fn start_put(&self, epoch: TierEpoch, row: &ObjectRow, content: Bytes) -> PendingRequest<()> {
+        let name = epoch.object(row.id, row.length).name;
+        PendingRequest::start(|done| self.tier.store.put(&name, content, done))
     }
 
     /// Marks as stale, rewrites, releases or deletes the next objects, as the garbage scan decides.
@@ -964,8 +943,13 @@ impl Uploader {
 }
 
 fn commit(engine: &dyn Engine, ops: Vec<Op>) -> Result<(), SubmitError> {
+    submit(engine, ops).recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
+}
+
+/// Submits a durable write, and returns the channel of its result.
+fn submit(engine: &dyn Engine, ops: Vec<Op>) -> mpsc::Receiver<CommitResult> {
     let (sender, receiver) = mpsc::channel();
     let write = WriteBatch { ops, mode: WriteMode::Durable };
     engine.submit(write, Box::new(move |result| drop(sender.send(result))));
-    receiver.recv().unwrap_or(Err(SubmitError::InDoubt)).map(drop)
+    receiver
 }

@@ -77,6 +77,13 @@ impl ObjectBuilder {
         Self { read_state, id, file, writer, copied: HashMap::new() }
     }
 
+    /// Makes an empty object use the memory of `buffer`.
+    pub(super) fn use_buffer(&mut self, mut buffer: Vec<u8>) {
+        assert_eq!(self.writer.bytes(), 0, "the object already has records");
+        buffer.clear();
+        *self.file.content() = buffer;
+    }
+
     /// Copies records from data files and advances `range`. Returns `true` if the range is
     /// complete, and `false` if the object has reached `max_bytes` first.
     pub(super) fn copy_local(
