@@ -55,16 +55,19 @@ impl Maintenance {
         Ok(adopted)
     }
 
+    /// Returns the plan for a sealed segment, or `None` if a flush must copy it.
+    pub(super) fn plan_adoption(&self, sequence: u64) -> Option<Adoption> {
+        let segment = self.segments.get(sequence)?;
+        // The header of the next segment records where this one ends.
+        let end = self.segments.get(sequence + 1).map_or(0, |next| next.header.previous_end);
+        Adoption::plan(&self.read_state, segment, end, self.lacks_time_to_compress())
+    }
+
     /// Adopts a sealed segment, or returns `None` if the flush must copy it.
     fn adopt(&mut self, sequence: u64) -> Result<Option<WrittenFile>, MaintenanceError> {
         let Some(segment) = self.segments.get(sequence) else { return Ok(None) };
         let readers = Arc::downgrade(&segment);
-        // The header of the next segment records where this one ends.
-        let end = self.segments.get(sequence + 1).map_or(0, |next| next.header.previous_end);
-        let lacks_time = self.lacks_time_to_compress();
-        let Some(adoption) = Adoption::plan(&self.read_state, segment, end, lacks_time) else {
-            return Ok(None);
-        };
+        let Some(adoption) = self.plan_adoption(sequence) else { return Ok(None) };
 
         let id = self.next_id()?;
         match adoption.write(&self.vfs, id) {

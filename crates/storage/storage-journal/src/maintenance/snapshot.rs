@@ -1,7 +1,8 @@
 //! Copies the state for another replica, and replaces it with that of another one (ADR 168).
 //!
 //! ```text
-//!  replace  load the received table -> copy the live batches of the WAL to data files
+//!  replace  adopt the full segments of the WAL -> load the received table
+//!           -> copy the other live batches of the WAL to data files
 //!           -> index this replica's extents, and mark the others as missing
 //!           -> write the changed rows -> apply one manifest edit -> remove the unused files
 //! ```
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use storage::replica::RecordRange;
 use storage::state::catch_up::{self, SenderEvictions};
 use storage::state::{Extent, State};
-use storage::{LogId, ranges};
+use storage::{Health, LogId, ranges};
 
 use super::flush::{self, FlushRange};
 use super::throttle::Urgency;
@@ -109,6 +110,10 @@ impl Maintenance {
         replacement: &Replacement<'_>,
         put_local_rows: &dyn Fn(&mut State<BatchLocation>),
     ) -> Result<bool, String> {
+        if replacement.keeps_own_records {
+            self.adopt_oldest_segments();
+        }
+
         let mut replaced = self.try_replace_state(replacement, put_local_rows);
         if replaced.as_ref().is_err_and(MaintenanceError::is_full) && self.pool.release_reserve() {
             replaced = self.try_replace_state(replacement, put_local_rows);
@@ -117,6 +122,27 @@ impl Maintenance {
             Ok(()) => Ok(true),
             Err(error) if error.is_full() => Ok(false),
             Err(error) => Err(error.to_string()),
+        }
+    }
+
+    /// Flushes the oldest segments as far as they can be adopted. The replacement would copy them at
+    /// full speed, which delays the commits of all other replicas on the disk.
+    fn adopt_oldest_segments(&mut self) {
+        // A flush also copies some records, which the new state may have deleted to free the disk.
+        let wal_bytes = (self.read_state.waiting_segments() + 1) * self.read_state.segment_bytes();
+        let lacks_room = self.vfs.space().is_some_and(|space| space.available < wal_bytes);
+        if lacks_room || self.status.health_state.health() != Health::Good {
+            return;
+        }
+
+        let (_, current) = self.segments.range().unwrap_or_default();
+        let sealed = current - self.read_state.waiting_segments()..current;
+        let can_adopt = |sequence: &u64| {
+            self.is_applied_through(*sequence) && self.plan_adoption(*sequence).is_some()
+        };
+        let Some(last) = sealed.take_while(can_adopt).last() else { return };
+        if let Err(error) = self.flush(last, Urgency::Fast, &|| true) {
+            tracing::debug!(%error, "failed to adopt the WAL before a snapshot; copying it");
         }
     }
 
