@@ -32,7 +32,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from harness.cluster import SECRET, Cluster
 from harness.s3 import S3, to_toml
-from harness.waiting import let_time_pass
+from harness.waiting import let_time_pass, wait_until
 
 GB = 10**9
 RECORD_BYTES = 1024
@@ -58,6 +58,8 @@ class Load:
     bytes_per_second: float = 0
     retention_bytes: int = 0
     has_cluster: bool = False
+    # The least rate of the uploads to a tier in a local directory, in MB/s, or 0 for no such tier.
+    upload_rate_min: float = 0
 
 
 LOADS = {
@@ -69,6 +71,8 @@ LOADS = {
     "retention": Load("A group that commits, retention at 2 GB, erasure in a minute", 1.5, 0.2, retention_bytes=2 * GB),
     "slow": Load("12 partitions at 10 MB/s", 3.0, 0.3, gigabytes=1, run_records=1, bytes_per_second=10e6),
     "cluster": Load("Three nodes with a tier, the highest of them", 1.3, 0.1, has_cluster=True),
+    # The server also writes the objects.
+    "upload": Load("One shard with a tier in a local directory", 2.3, 0.1, gigabytes=4, upload_rate_min=100),
 }
 
 
@@ -96,10 +100,17 @@ class Process(servers.ProcessUsage):
     def metric(self, name):
         return sum(self.samples(name).values())
 
+    def awaits_upload(self):
+        """Returns True while data files wait. The newest segments of the WAL wait for more records, and do not count."""
+        return self.metric("tier_backlog_bytes") > self.metric("wal_bytes")
+
     def has_backlog(self):
-        """Returns True while work waits. The newest segments of the WAL wait for more records, and do not count."""
-        awaits_upload = self.metric("tier_backlog_bytes") > self.metric("wal_bytes")
-        return awaits_upload or self.metric("flush_backlog_bytes") + self.metric("compression_backlog_bytes") > 0
+        return self.metric("flush_backlog_bytes") + self.metric("compression_backlog_bytes") > 0
+
+
+def awaits_upload(processes):
+    # A follower can have flushed records that are still in the WAL of the leader, so one node does not decide.
+    return all(process.awaits_upload() for process in processes)
 
 
 def client(bootstrap):
@@ -195,8 +206,16 @@ def wait_until_idle(processes, load):
     while True:
         before = written()
         time.sleep(IDLE_SECONDS)
-        if written() - before < IDLE_BYTES and not any(process.has_backlog() for process in processes):
+        has_work = awaits_upload(processes) or any(process.has_backlog() for process in processes)
+        if written() - before < IDLE_BYTES and not has_work:
             return
+
+
+def upload_rate(processes, produced, began):
+    """Waits until only the WAL is not uploaded, and returns the MB/s since the producer `began`."""
+    wait_until(lambda: not awaits_upload(processes), "the tier has all data files", 600, interval=0.1)
+    remaining = max(process.metric("tier_backlog_bytes") for process in processes)
+    return (produced - remaining) / 1e6 / (time.monotonic() - began)
 
 
 def write(bootstrap, processes, load, scale):
@@ -210,6 +229,7 @@ def write(bootstrap, processes, load, scale):
     with committing(bootstrap, load) if load.retention_bytes else contextlib.nullcontext():
         latencies = produce(bootstrap, load, records)
     seconds = time.monotonic() - began
+    uploaded = upload_rate(processes, produced, began) if load.upload_rate_min or load.has_cluster else None
     wait_until_idle(processes, load)
     after = [(*process.disk_bytes(), process.cpu_seconds()) for process in processes]
     assert stored_records(bootstrap, load) == records, "the server has not stored each record once"
@@ -222,6 +242,7 @@ def write(bootstrap, processes, load, scale):
         "written": written / produced,
         "read": read / produced,
         "mb_per_second": produced / 1e6 / seconds,
+        "uploaded_mb_per_second": uploaded,
         "cpu_per_gb": cpu / produced * GB,
         "memory_mb": max(process.rss() for process in processes) / 1e6,
         "p50_ms": latencies[len(latencies) // 2] * 1000,
@@ -265,6 +286,8 @@ def measure_server(side, name, options, scratch):
         server = servers.start_kafka(scratch)
     else:
         settings = '[storage]\nerase_within = "1m"' if load.retention_bytes else ""
+        if load.upload_rate_min:
+            settings = f'[tier]\nurl = "file://{scratch}/tier"'
         binary = options.baseline if side == BASELINE else options.server
         server = servers.start_robust(binary, "kafka", scratch, settings=settings)
 
@@ -328,6 +351,8 @@ def misses(results):
         written_max = min(load.written_max, baseline["written"] * 1.02) if baseline else load.written_max
         if ours["written"] > written_max or ours["read"] > load.read_max:
             yield f"{name} may write {written_max:.2f} and read {load.read_max} bytes per byte"
+        if load.upload_rate_min and ours["uploaded_mb_per_second"] < load.upload_rate_min:
+            yield f"{name} must upload {load.upload_rate_min} MB/s"
         if "read_one" in ours and ours["read_one"]["read"] > READ_BYTES_MAX:
             yield f"the reader of one partition may take {READ_BYTES_MAX} times its bytes from the disk"
         if "read_all" in ours and baseline:
@@ -344,8 +369,9 @@ def write_table(results, scale):
             cells = [f"{one['written']:.2f}", f"{one['read']:.2f}", f"{one['mb_per_second']:.0f}"]
             cells += [f"{one['cpu_per_gb']:.1f}", f"{one['memory_mb']:,.0f}"]
             restart = f"{one['restart_seconds']:.1f}" if "restart_seconds" in one else ""
-            rows.append([LOADS[name].title, side, f"{LOADS[name].gigabytes * scale:g}", *cells, restart])
-    return page.table([*header, "Restart, s"], rows)
+            uploaded = f"{one['uploaded_mb_per_second']:.0f}" if one["uploaded_mb_per_second"] else ""
+            rows.append([LOADS[name].title, side, f"{LOADS[name].gigabytes * scale:g}", *cells, restart, uploaded])
+    return page.table([*header, "Restart, s", "Uploaded, MB/s"], rows)
 
 
 def read_table(results):
