@@ -29,6 +29,7 @@ use crate::open::{OpenError, OpenedDir, open};
 use crate::options::Options;
 use crate::read_state::ReadState;
 use crate::reader_pool::ReaderPool;
+use crate::stager::{Stager, StagerMode};
 use crate::stats;
 use crate::status::WriterStatus;
 use crate::thread_times::StorageThread;
@@ -38,7 +39,7 @@ use crate::wal::preallocator::SegmentPreallocator;
 use crate::writer::WalWriter;
 use crate::writer::classify::WriteClass;
 use crate::writer::in_flight::{WriteGroup, WriteResult};
-use crate::writer::queue::WriteQueue;
+use crate::writer::queue::{Admission, WriteQueue};
 use crate::writer::syncer::Syncer;
 
 /// The longest time between two checks for maintenance work.
@@ -50,7 +51,9 @@ pub struct JournalEngine {
     read_state: Arc<ReadState>,
     status: Arc<WriterStatus>,
     pool: Arc<SegmentPool>,
-    writer: WriterMode,
+    writer: Arc<WriterMode>,
+    /// `None` without an object tier, and for an engine that rejects all writes.
+    stager: Option<Arc<Stager>>,
     readers: Arc<ReaderPool>,
     vfs: Arc<dyn Vfs>,
     pins: Arc<FilePins>,
@@ -66,6 +69,29 @@ enum WriterMode {
     Inline(Mutex<WalWriter>, Mutex<Maintenance>),
     /// A replica owns the WAL. The leader proposes the writes, and without one they are rejected.
     Replicated { leader: Option<Arc<Leader>>, is_inline: bool },
+}
+
+impl WriterMode {
+    fn submit(&self, write: WriteBatch, done: CommitCallback, admission: Admission) {
+        match self {
+            Self::Thread { queue, .. } => queue.submit(write, done, admission),
+            Self::Inline(writer, _) => {
+                let mut batch = WriteGroup::default();
+                let class = WriteClass::of(&write);
+                batch.push(write, done, class);
+                let mut writer = lock_mutex(writer);
+                writer.commit(batch);
+                writer.await_sync();
+                writer.maintain_pool();
+            }
+            Self::Replicated { leader: Some(leader), .. } => leader.submit(write, done, admission),
+            Self::Replicated { leader: None, .. } => done(Err(SubmitError::NotLeader)),
+        }
+    }
+
+    fn is_inline(&self) -> bool {
+        matches!(self, Self::Inline(..) | Self::Replicated { is_inline: true, .. })
+    }
 }
 
 /// The components of a replica's directory that its engines use.
@@ -142,16 +168,18 @@ impl JournalEngine {
 
         let threads = Mutex::new(Some(Threads { writer, maintenance, preallocator }));
         let writer = WriterMode::Thread { queue, threads };
-        Ok(Self {
+        let engine = Self {
             read_state,
             status,
             pool,
-            writer,
+            writer: Arc::new(writer),
+            stager: None,
             readers: Arc::default(),
             vfs,
             pins,
             _lock: Some(lock),
-        })
+        };
+        Ok(engine.with_stager(&options))
     }
 
     /// Like [`Self::open`], but without threads: the call that submits a write also commits it.
@@ -166,16 +194,18 @@ impl JournalEngine {
         let pool = writer.pool();
         let pins = maintenance.pins();
         let writer = WriterMode::Inline(Mutex::new(writer), Mutex::new(maintenance));
-        Ok(Self {
+        let engine = Self {
             read_state,
             status,
             pool,
-            writer,
+            writer: Arc::new(writer),
+            stager: None,
             readers: Arc::default(),
             vfs,
             pins,
             _lock: Some(lock),
-        })
+        };
+        Ok(engine.with_stager(&options))
     }
 
     /// Returns an engine on the state of a replica.
@@ -185,8 +215,24 @@ impl JournalEngine {
         is_inline: bool,
     ) -> Self {
         let EngineParts { read_state, status, pool, readers, vfs, pins } = parts;
-        let writer = WriterMode::Replicated { leader, is_inline };
-        Self { read_state, status, pool, writer, readers, vfs, pins, _lock: None }
+        let writer = Arc::new(WriterMode::Replicated { leader, is_inline });
+        Self { read_state, status, pool, writer, stager: None, readers, vfs, pins, _lock: None }
+    }
+
+    /// Lets the writes of bucket streams wait for their upload, if there is an object tier. Only the
+    /// engine that accepts the writes of a directory may call this.
+    pub(crate) fn with_stager(mut self, options: &Options) -> Self {
+        let writer = self.writer.clone();
+        let mode = if writer.is_inline() { StagerMode::Inline } else { StagerMode::Thread };
+        let sink = Box::new(move |write, done, admission| writer.submit(write, done, admission));
+        self.stager = Stager::new(self.read_state.clone(), options.max_pending_bytes, mode, sink);
+        self
+    }
+
+    /// Starts the uploads of bucket streams that are due, and ends those that have taken too long.
+    /// Returns the time until the next call, if writes wait. An engine with threads does this itself.
+    pub fn advance_staging(&self) -> Option<Duration> {
+        self.stager.as_ref()?.advance()
     }
 
     /// Pins the files that contain all writes that are visible now. It performs no I/O.
@@ -197,17 +243,17 @@ impl JournalEngine {
     /// Holds back the writes of a shard's leader for at most `limit`, and blocks until those in
     /// flight are applied. Returns `None` if that fails, or if this is not the engine of a leader.
     pub fn pause_writes(&self, limit: Duration) -> Option<WritePause> {
-        let WriterMode::Replicated { leader, .. } = &self.writer else { return None };
+        let WriterMode::Replicated { leader, .. } = &*self.writer else { return None };
         WritePause::start(leader.as_ref()?, limit)
     }
 
     fn leader(&self) -> Option<&Leader> {
-        let WriterMode::Replicated { leader, .. } = &self.writer else { return None };
+        let WriterMode::Replicated { leader, .. } = &*self.writer else { return None };
         leader.as_deref()
     }
 
     fn queued(&self) -> QueueStats {
-        match &self.writer {
+        match &*self.writer {
             WriterMode::Thread { queue, .. } => queue.queued(),
             WriterMode::Replicated { leader: Some(leader), .. } => leader.queued(),
             WriterMode::Inline(..) | WriterMode::Replicated { .. } => QueueStats::default(),
@@ -285,7 +331,7 @@ impl JournalEngine {
     ///
     /// Requires [`Self::open_inline`]. Otherwise it does nothing and returns an empty list.
     pub fn commit_overlapped(&self, groups: Vec<Vec<WriteBatch>>) -> Vec<Vec<WriteResult>> {
-        let WriterMode::Inline(writer, _) = &self.writer else { return Vec::new() };
+        let WriterMode::Inline(writer, _) = &*self.writer else { return Vec::new() };
         let results = Arc::new(Mutex::new(BTreeMap::new()));
         let mut writer = lock_mutex(writer);
         let lengths: Vec<_> = groups.iter().map(Vec::len).collect();
@@ -315,7 +361,7 @@ impl JournalEngine {
     /// Runs one maintenance step and returns `true` if it did any work. Requires
     /// [`Self::open_inline`].
     pub fn maintain(&self) -> bool {
-        let WriterMode::Inline(writer, maintenance) = &self.writer else { return false };
+        let WriterMode::Inline(writer, maintenance) = &*self.writer else { return false };
         let sync_barrier = || {
             let mut writer = lock_mutex(writer);
             writer.sync();
@@ -332,14 +378,14 @@ impl JournalEngine {
     /// Verifies the next part of a file, and returns `false` at the end of a pass over all files.
     /// Requires [`Self::open_inline`].
     pub fn scan_next(&self) -> bool {
-        let WriterMode::Inline(_, maintenance) = &self.writer else { return false };
+        let WriterMode::Inline(_, maintenance) = &*self.writer else { return false };
         lock_mutex(maintenance).scan_next(&|| true)
     }
 
     /// Reads all files and reports their damage, as the maintenance thread does over time. Requires
     /// [`Self::open_inline`].
     pub fn scan_files(&self) {
-        if let WriterMode::Inline(_, maintenance) = &self.writer {
+        if let WriterMode::Inline(_, maintenance) = &*self.writer {
             lock_mutex(maintenance).scan(&|| true);
         }
     }
@@ -347,7 +393,7 @@ impl JournalEngine {
     /// Runs the work that the threads would do after an idle period. Requires
     /// [`Self::open_inline`].
     pub fn idle(&self) {
-        if let WriterMode::Inline(writer, _) = &self.writer {
+        if let WriterMode::Inline(writer, _) = &*self.writer {
             let mut writer = lock_mutex(writer);
             writer.tick_all();
             writer.maintain_pool();
@@ -392,30 +438,32 @@ fn maintain(maintenance: &mut Maintenance, queue: &WriteQueue, read_state: &Read
 
 impl Engine for JournalEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
-        match &self.writer {
-            WriterMode::Thread { queue, .. } => queue.submit(write, done),
-            WriterMode::Inline(writer, _) => {
-                let mut batch = WriteGroup::default();
-                let class = WriteClass::of(&write);
-                batch.push(write, done, class);
-                let mut writer = lock_mutex(writer);
-                writer.commit(batch);
-                writer.await_sync();
-                writer.maintain_pool();
-            }
-            WriterMode::Replicated { leader: Some(leader), .. } => leader.submit(write, done),
-            WriterMode::Replicated { leader: None, .. } => done(Err(SubmitError::NotLeader)),
+        match &self.stager {
+            Some(stager) => stager.submit(write, done),
+            None => self.writer.submit(write, done, Admission::Limited),
         }
     }
 
     fn load(&self, task: LoadTask) {
-        match &self.writer {
-            WriterMode::Thread { .. } | WriterMode::Replicated { is_inline: false, .. } => {
-                self.readers.submit(task)
-            }
-            WriterMode::Inline(..) | WriterMode::Replicated { is_inline: true, .. } => {
-                storage::allow_blocking(task)
-            }
+        if self.writer.is_inline() {
+            storage::allow_blocking(task);
+        } else {
+            self.readers.submit(task);
+        }
+    }
+
+    fn routed_bytes(&self, log: LogId) -> storage::RoutedBytes {
+        self.stager.as_ref().map(|stager| stager.routed_bytes(log)).unwrap_or_default()
+    }
+
+    fn lease_objects(&self) -> Option<storage::ObjectLease> {
+        self.stager.as_ref()?.lease()
+    }
+
+    fn download_staged(&self, object: u64, length: u32, done: storage::DownloadCallback) {
+        match &self.stager {
+            Some(stager) => stager.download(object, length, done),
+            None => done(Err("this node has no object tier, or is not the leader".to_owned())),
         }
     }
 
@@ -475,7 +523,8 @@ impl Engine for JournalEngine {
     }
 
     fn pending_bytes(&self) -> u64 {
-        self.read_state.counters.pending_bytes.load(Ordering::Relaxed)
+        let waiting = self.stager.as_ref().map_or(0, |stager| stager.excess_bytes());
+        self.read_state.counters.pending_bytes.load(Ordering::Relaxed) + waiting
     }
 
     fn index_memory(&self, tenant: u32) -> IndexMemory {
@@ -514,7 +563,11 @@ impl Engine for JournalEngine {
     }
 
     fn close(&self) {
-        match &self.writer {
+        if let Some(stager) = &self.stager {
+            stager.close();
+        }
+
+        match &*self.writer {
             WriterMode::Thread { queue, threads } => {
                 // Maintenance ends first, because its sync barriers need the writer.
                 self.read_state.maintenance_signal.stop();
@@ -553,8 +606,10 @@ impl Engine for JournalEngine {
 
 impl Drop for JournalEngine {
     fn drop(&mut self) {
-        if let WriterMode::Thread { .. } = &self.writer {
+        if let WriterMode::Thread { .. } = &*self.writer {
             self.close();
+        } else if let Some(stager) = &self.stager {
+            stager.abandon();
         }
     }
 }

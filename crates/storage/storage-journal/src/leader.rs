@@ -27,7 +27,7 @@ use crate::status::WriterStatus;
 use crate::thread_times::StorageThread;
 use crate::writer::encode::{self, EncodedStep};
 use crate::writer::in_flight::{FinishedWrites, GroupWrite, WriteGroup, WriteResult};
-use crate::writer::queue::{NextAction, WaitOptions, WriteQueue};
+use crate::writer::queue::{Admission, NextAction, WaitOptions, WriteQueue};
 
 /// The maximum number of groups that are proposed and not yet completed.
 const IN_FLIGHT_MAX: usize = 2;
@@ -241,8 +241,8 @@ impl Leader {
         self.queue.queued()
     }
 
-    pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
-        self.queue.submit(write, done);
+    pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback, admission: Admission) {
+        self.queue.submit(write, done, admission);
         self.plan_inline();
     }
 
@@ -369,7 +369,8 @@ impl Leader {
             .into_iter()
             .map(|GroupWrite { write, done, .. }| (planner.submit(as_durable(write)), done))
             .collect();
-        let (plan, pending) = planner.finish_with_pending();
+        let (mut plan, pending) = planner.finish_with_pending();
+        encode::add_staged_rows(&mut plan, &self.read_state);
 
         let totals = FinishedWrites { data_bytes, control_bytes, completed: requests, waiting: 0 };
         let group = ProposedGroup {

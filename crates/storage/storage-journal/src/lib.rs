@@ -62,6 +62,7 @@ mod read_state;
 mod reader_pool;
 mod repair;
 mod replica;
+mod stager;
 mod stats;
 mod status;
 mod thread_times;

@@ -129,6 +129,11 @@ pub trait ObjectStore: Debug + Send + Sync {
     /// Stores an object atomically and durably.
     fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>);
 
+    /// Like [`Self::put`], and keeps the object for [`Self::get_cached`] if the store has a cache.
+    fn put_cached(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        self.put(name, content, done);
+    }
+
     /// Reads a range that lies within an object. It always asks the store itself.
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>);
 

@@ -20,7 +20,7 @@ use storage::WriteMode;
 use storage::batch::BatchHeader;
 use storage::replica::{Entry, EntryId, EntryPayload};
 use storage::state::State;
-use storage::state::mutation::{LogRow, Mutation, Payload};
+use storage::state::mutation::{BatchMeta, LogRow, Mutation, Payload};
 use storage::state::planner::PlanStep;
 
 use crate::format::codec::EntryError;
@@ -197,13 +197,9 @@ pub(crate) struct Placement {
 }
 
 impl Placement {
-    fn locate(&self, step: &EncodedStep) -> BatchLocation {
+    fn locate(&self, meta: &BatchMeta, step: &EncodedStep) -> BatchLocation {
         let position = self.group.start + (self.frames_at + step.start - HEADER_BYTES) as u64;
-        BatchLocation::Disk {
-            segment: u32::try_from(self.segment).expect("fewer segments than 2^32"),
-            position: u32::try_from(position).expect("a segment is shorter than 4 GiB"),
-            length: u32::try_from(step.length).expect("a frame is at most 264 MiB"),
-        }
+        BatchLocation::of_frame(meta, self.segment, position, step.length)
     }
 }
 
@@ -278,9 +274,11 @@ impl RaftLog {
                     PlanStep::Mutation(_) if is_checkpointed => {}
                     PlanStep::Mutation(mutation) => state.apply(mutation),
                     PlanStep::Batch { meta, .. } if is_checkpointed => {
-                        state.restore_batch_location(meta, placement.locate(step));
+                        state.restore_batch_location(meta, placement.locate(meta, step));
                     }
-                    PlanStep::Batch { meta, .. } => state.apply_batch(meta, placement.locate(step)),
+                    PlanStep::Batch { meta, .. } => {
+                        state.apply_batch(meta, placement.locate(meta, step))
+                    }
                 }
             }
         }

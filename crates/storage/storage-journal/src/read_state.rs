@@ -2,6 +2,7 @@
 
 mod evicted;
 mod log_reader;
+mod placeholders;
 mod tail_cache;
 
 use std::ops::Range;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use storage::replica::{Completeness, RecordRange};
-use storage::state::{Extent, State, memory_metric};
+use storage::state::{Extent, FlushCandidate, State, memory_metric};
 use storage::{EngineStats, Health, LogId, LostOffsets, Metric, Offset};
 
 pub(crate) use self::evicted::{object_extents, stored_bytes, tier_bounds};
@@ -68,6 +69,15 @@ pub(crate) struct ReadState {
     pub(crate) file_ids: FileIds,
     /// The object tier. It is set when the directory is opened for writing.
     pub(crate) tier: OnceLock<Option<&'static ObjectTier>>,
+}
+
+/// The place of the first batches in a range of offsets, for a copy.
+#[derive(Debug)]
+pub(crate) enum StoredPart {
+    /// The first extent that ends in the range or after it.
+    Extent(Extent),
+    /// Some batches in the WAL, or none if the range has no further batch.
+    Wal(Vec<FlushCandidate<BatchLocation>>),
 }
 
 /// A checkpoint whose files stay readable after their removal.
@@ -372,6 +382,18 @@ impl ReadState {
     /// Returns `true` if a record of the range is visible or pinned, and has not been given up.
     pub(crate) fn is_needed(&self, RecordRange { log, offsets }: &RecordRange) -> bool {
         !offsets.is_empty() && self.state().needs_repair(*log, offsets)
+    }
+
+    /// Finds the first batches of a log in a range.
+    pub(crate) fn locate(&self, log: LogId, offsets: Range<Offset>) -> StoredPart {
+        const LOOKUP_BATCHES: usize = 100;
+
+        let state = self.state();
+        match state.extent_from(log, offsets.start) {
+            Some(extent) => StoredPart::Extent(extent),
+            // The records after the last extent are in any of the WAL segments.
+            None => StoredPart::Wal(state.flush_candidates(log, offsets, u32::MAX, LOOKUP_BATCHES)),
+        }
     }
 
     pub(crate) fn state(&self) -> RwLockReadGuard<'_, State<BatchLocation>> {

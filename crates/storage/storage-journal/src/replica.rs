@@ -348,7 +348,9 @@ impl Replica for JournalReplica {
         if shared.failure().is_some() {
             self.resign();
         }
-        Arc::new(JournalEngine::replicated(parts, leader, shared.is_inline))
+        let is_leader = leader.is_some();
+        let engine = JournalEngine::replicated(parts, leader, shared.is_inline);
+        Arc::new(if is_leader { engine.with_stager(&shared.options) } else { engine })
     }
 
     fn resign(&self) {

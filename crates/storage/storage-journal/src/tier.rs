@@ -11,6 +11,7 @@ mod download;
 mod lost;
 mod origins;
 mod read_ahead;
+mod staged;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -27,6 +28,8 @@ pub(crate) use self::lost::ObjectTest;
 use self::origins::FallbackStore;
 pub(crate) use self::origins::Origin;
 use self::read_ahead::ReadAhead;
+pub use self::staged::StagingOptions;
+pub(crate) use self::staged::{ClosedObject, OpenObject, PlannedObject, StagedObjects};
 use crate::objects::{ObjectError, ObjectStore};
 
 /// The time for which a failed read counts as a fault, unless a later read succeeds.
@@ -65,6 +68,8 @@ pub struct TierOptions {
     pub retry_interval: Duration,
     /// The name of the directory in the store, if the data has none yet. It must be random.
     pub new_namespace: u128,
+    /// The settings of bucket streams.
+    pub staging: StagingOptions,
 }
 
 /// Offsets of a log that are in data files and not yet in the object tier.
@@ -80,10 +85,13 @@ pub struct ObjectTier {
     pub(crate) store: Arc<dyn ObjectStore>,
     pub(crate) options: TierOptions,
     cache: ChunkCache,
+    pub(crate) staged: StagedObjects,
     read_ahead: Mutex<ReadAhead>,
     /// The work for the uploader, in the order of the logs.
     backlog: Mutex<Vec<PendingRange>>,
     has_backlog: Condvar,
+    /// `true` if the uploader has work other than its backlog. It changes under the backlog's lock.
+    is_uploader_due: AtomicBool,
     backlog_bytes: AtomicU64,
     pub(crate) evicted_bytes: AtomicU64,
     deletion_holds: AtomicUsize,
@@ -115,11 +123,13 @@ impl ObjectTier {
         let store: Arc<dyn ObjectStore> = Arc::new(FallbackStore::new(store));
         Self {
             cache: ChunkCache::new(store.clone(), options.cache_bytes, options.retry_interval),
+            staged: StagedObjects::default(),
             read_ahead: Mutex::default(),
             store,
             options,
             backlog: Mutex::default(),
             has_backlog: Condvar::new(),
+            is_uploader_due: AtomicBool::new(false),
             backlog_bytes: AtomicU64::new(0),
             evicted_bytes: AtomicU64::new(0),
             deletion_holds: AtomicUsize::new(0),
@@ -164,6 +174,7 @@ impl ObjectTier {
             .clone()
             .or(read_fault)
             .or(loss)
+            .or_else(|| self.staged.fault())
             .or_else(|| lock(&self.warning).clone())
     }
 
@@ -219,6 +230,17 @@ impl ObjectTier {
         self.cache.prefetch(object, range, purpose)
     }
 
+    /// Starts to download all of a staged object, unless that has happened before. The readers of
+    /// its other logs then find their batches in a cache. It does not block.
+    pub(crate) fn prefetch_staged(&self, object: &ObjectRead) {
+        self.cache.prefetch_whole(object);
+    }
+
+    /// Keeps the content of a staged object in memory, for the readers at the end of its logs.
+    pub(crate) fn cache_staged(&self, id: u64, content: &[u8]) {
+        self.cache.add_whole(id, content);
+    }
+
     /// Records a read of a log, and returns the number of bytes after it that are read ahead now.
     pub(crate) fn read_ahead(&self, log: LogId, from: Offset, batches: &[StoredBatch]) -> usize {
         let window = lock(&self.read_ahead).advance(log, from, batches);
@@ -255,10 +277,20 @@ impl ObjectTier {
     /// Waits until there is work for the uploader, for at most `timeout`.
     pub(crate) fn wait_for_backlog(&self, timeout: Duration) {
         let backlog = lock(&self.backlog);
-        drop(self.has_backlog.wait_timeout_while(backlog, timeout, |ranges| ranges.is_empty()));
+        let is_idle = |ranges: &mut Vec<PendingRange>| {
+            ranges.is_empty() && !self.is_uploader_due.swap(false, Ordering::Relaxed)
+        };
+        drop(self.has_backlog.wait_timeout_while(backlog, timeout, is_idle));
     }
 
-    pub(crate) fn metrics(&self) -> [Metric; 5] {
+    /// Ends the current or the next [`Self::wait_for_backlog`].
+    pub(crate) fn wake_uploader(&self) {
+        let _backlog = lock(&self.backlog);
+        self.is_uploader_due.store(true, Ordering::Relaxed);
+        self.has_backlog.notify_all();
+    }
+
+    pub(crate) fn metrics(&self) -> [Metric; 6] {
         let metric = |name, help, value: u64| Metric { name, help, value: value as f64 };
         [
             metric(
@@ -275,6 +307,11 @@ impl ObjectTier {
                 "tier_lost_records_total",
                 "Records in lost objects that a purge has given up.",
                 self.purged_records.load(Ordering::Relaxed),
+            ),
+            metric(
+                "tier_staged_bytes",
+                "Size of the staged objects of bucket streams that packs have yet to replace.",
+                self.staged.backlog_bytes(),
             ),
             metric("tier_cache_bytes", "Size of the cache for objects.", self.cached_bytes()),
             metric(

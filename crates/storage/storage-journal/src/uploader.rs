@@ -8,6 +8,7 @@
 //!  start   list the objects -> commit a new epoch -> claim them -> release the orphans of older epochs
 //!  upload  build packs in memory -> commit their ids -> put them under new names -> commit their rows
 //!  rewrite copy extents from objects into a new pack -> put it -> commit the exchange of their rows
+//!  pass    upload the logs of staged objects -> release those objects
 //!  delete  commit the removal of an object's extents -> wait -> upload the recovery image -> delete it -> remove its row
 //! ```
 //!
@@ -24,6 +25,7 @@
 mod garbage;
 mod image;
 mod inherit;
+mod lost;
 mod merge;
 mod object;
 mod ownership;
@@ -31,17 +33,17 @@ mod pipeline;
 mod purge;
 mod salvage;
 pub(crate) mod sharing;
+mod staged;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use storage::{Committed, Engine, LogId, Offset, Op, SubmitError, WriteBatch, WriteMode};
+use storage::{Committed, Engine, Op, SubmitError, WriteBatch, WriteMode};
 
 pub(crate) use self::garbage::retire;
 use self::garbage::{GarbageScan, Verdict};
@@ -50,12 +52,14 @@ pub use self::image::{ImageStore, RecoveryImage};
 use self::inherit::OriginCopy;
 pub use self::inherit::{hold_origin, inherit_objects};
 use self::merge::MergeScan;
-use self::object::{BuiltObject, ObjectBuilder, ObjectSource};
+use self::object::{BuiltObject, ObjectBuilder};
 use self::ownership::Claims;
 pub use self::ownership::{check_namespace, take_over_objects};
 pub(crate) use self::purge::purge_lost;
-use self::salvage::DamagedObject;
-use crate::format::tier_rows::{self, Claim, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
+use self::staged::Passes;
+use crate::format::tier_rows::{
+    self, Claim, ObjectExtent, ObjectRow, ObjectSource, TierEpoch, TierRowError,
+};
 use crate::objects::{ObjectError, ObjectInfo, PendingRequest, request_each};
 use crate::read_state::ReadState;
 use crate::tier::{ObjectTier, PendingRange};
@@ -72,8 +76,9 @@ const CLAIM_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_INTERVALS_MAX: u32 = 5;
 /// The duration of an epoch. Its end removes the uploads of a former leader that arrived late.
 const EPOCH_MS: i64 = 86_400_000;
-/// The number of lost objects that one step tests.
-const LOST_TESTS_MAX: usize = 4;
+/// The longest duration of the first epoch on a shard with staged objects. A leader is nearly always
+/// uploading one of those when it is replaced.
+const FIRST_STAGING_EPOCH: Duration = Duration::from_secs(120);
 /// The maximum number of extents in one write, which must fit into the queue of control writes.
 const WRITE_EXTENTS_MAX: usize = 8_192;
 
@@ -112,7 +117,7 @@ impl From<UploadError> for storage::ReadError {
 #[derive(Clone, Copy, Debug)]
 struct CurrentEpoch {
     row: TierEpoch,
-    began_ms: i64,
+    ends_ms: i64,
 }
 
 /// The upload of an object that takes over extents of others, and the write that follows it.
@@ -121,19 +126,6 @@ struct Replacement {
     /// The id and the request, or `None` if no live record is left.
     upload: Option<(u64, PendingRequest<()>)>,
     ops: Vec<Op>,
-}
-
-/// The changes that save the readable records of a lost object.
-#[derive(Default)]
-struct SalvagePlan {
-    /// The new objects for the readable records.
-    builders: Vec<ObjectBuilder>,
-    /// The operations that reduce the extents of the lost object to `lost_records`.
-    ops: Vec<Op>,
-    /// The offsets without any readable copy.
-    lost_records: Vec<(LogId, Range<Offset>)>,
-    /// An extent must be examined again, because the WAL still has some of its records.
-    is_postponed: bool,
 }
 
 /// Maintains the objects of one journal.
@@ -148,6 +140,9 @@ pub struct Uploader {
     pending: VecDeque<PendingRange>,
     /// Zero without a thread, so that the work of a step does not depend on the time.
     upload_time: Duration,
+    /// `true` once an epoch has begun.
+    has_had_epoch: bool,
+    passes: Passes,
     garbage: GarbageScan,
     merges: MergeScan,
     image: Option<ImageUploads>,
@@ -170,24 +165,6 @@ impl Drop for UploaderHandle {
     }
 }
 
-impl SalvagePlan {
-    /// Replaces an extent by one extent for each of its lost ranges, and adds their keys to `row`.
-    fn reduce_to_lost(
-        &mut self,
-        stored: ObjectExtent,
-        lost: &[Range<Offset>],
-        row: &mut ObjectRow,
-    ) {
-        self.ops.push(stored.remove());
-        for part in lost.iter().filter_map(|lost| stored.extent.part(lost)) {
-            // Each part keeps the `live_records` of the whole extent. It then looks partly
-            // deleted, so the garbage scan rewrites the object if that comes back.
-            self.ops.push(ObjectExtent { extent: part, ..stored }.put());
-            row.extents.push((stored.log, part.last));
-        }
-    }
-}
-
 impl Uploader {
     /// Returns `None` without an object tier.
     pub(crate) fn new(read_state: Arc<ReadState>, engine: Arc<dyn Engine>) -> Option<Self> {
@@ -200,6 +177,8 @@ impl Uploader {
             number: 0,
             pending: VecDeque::new(),
             upload_time: Duration::ZERO,
+            has_had_epoch: false,
+            passes: Passes::default(),
             garbage: GarbageScan::default(),
             merges: MergeScan::default(),
             image: None,
@@ -281,7 +260,7 @@ impl Uploader {
     /// tier until a step succeeds.
     pub fn step(&mut self) -> Result<bool, String> {
         if self.pending.is_empty() {
-            self.pending = self.tier.take_backlog().into();
+            self.pending = self.add_staged_pass(self.tier.take_backlog()).into();
         }
 
         let pending_before = self.pending.clone();
@@ -333,6 +312,8 @@ impl Uploader {
             self.check_claim(epoch)?;
         }
 
+        self.reserve_staged_ids(epoch)?;
+
         // Update the recovery image first, so that it stays current even if the uploads below keep
         // failing.
         if let Some(image) = &mut self.image {
@@ -347,7 +328,7 @@ impl Uploader {
         }
 
         self.merges.advance(self.tier, now_ms);
-        let has_collected = self.collect_garbage(epoch, now_ms)?;
+        let has_collected = self.release_staged(now_ms)? | self.collect_garbage(epoch, now_ms)?;
         // Merges can wait, so they get only one turn for each pass over the backlog.
         let is_merging = self.pending.is_empty() && self.merge(epoch)?;
 
@@ -370,13 +351,14 @@ impl Uploader {
         is_adopting: bool,
     ) -> Result<Option<TierEpoch>, UploadError> {
         if let Some(epoch) = self.epoch
-            && now_ms - epoch.began_ms < EPOCH_MS
+            && now_ms < epoch.ends_ms
         {
             return Ok(Some(epoch.row));
         }
+        let has_records = !self.pending.is_empty() || is_adopting || self.tier.staged.is_wanted();
         match TierEpoch::of(&*self.engine)? {
             // The first epoch begins only when there is something to store.
-            None if self.pending.is_empty() && !is_adopting && !self.is_image_pending() => Ok(None),
+            None if !has_records && !self.is_image_pending() => Ok(None),
             previous => self.begin_epoch(previous, now_ms).map(Some),
         }
     }
@@ -396,7 +378,11 @@ impl Uploader {
         let claims = Claims::list(&*self.tier.store, Claim::of(&*self.engine, epoch.namespace)?)?;
         self.claim_checked_at = Instant::now();
         self.hold = claims.hold().cloned();
-        if claims.is_superseded() { Err(UploadError::Superseded) } else { Ok(claims) }
+        if claims.is_superseded() {
+            self.tier.staged.revoke_ids();
+            return Err(UploadError::Superseded);
+        }
+        Ok(claims)
     }
 
     /// Moves to a new namespace, and leaves the old one to another server.
@@ -405,6 +391,7 @@ impl Uploader {
         let namespace = old.namespace.wrapping_add(self.tier.options.new_namespace | 1);
         // A deposed leader also finds a later claim, but it cannot commit.
         self.commit(vec![old.put()])?;
+        self.tier.staged.revoke_ids();
         tracing::warn!(
             "this data directory was copied, moved or rolled back, so its objects are copied from \
              directory {:032x} of the store to {namespace:032x}",
@@ -426,6 +413,9 @@ impl Uploader {
         let first = TierEpoch { namespace: self.tier.options.new_namespace, epoch: 0 };
         let previous = previous.unwrap_or(first);
 
+        // The rows are read first, because staged objects get theirs during the listing.
+        let rows = ObjectRow::all(&*self.engine)?;
+        let has_staged_objects = self.adopt_staged(&rows);
         let directory = previous.directory();
         let listed = PendingRequest::start(|done| self.tier.store.list(&directory, done)).wait()?;
         let last_reserved_id = tier_rows::reserved(&*self.engine, previous)?;
@@ -435,7 +425,7 @@ impl Uploader {
 
         let with_id = |object: ObjectInfo| Some((previous.parse_name(&object.name)?, object));
         let objects: BTreeMap<_, _> = listed.into_iter().filter_map(with_id).collect();
-        self.compare_with_rows(previous, &own_claim, &objects, is_namespace_empty)?;
+        self.compare_with_rows(previous, &own_claim, rows, &objects, is_namespace_empty)?;
 
         // Each id is reserved before its upload, so a higher one comes from another server.
         let has_foreign_uploads = objects.keys().any(|id| *id > last_reserved_id);
@@ -446,7 +436,7 @@ impl Uploader {
         }
 
         let epoch = self.claim_next_epoch(previous, own_claim)?;
-        self.enter_epoch(epoch, now_ms)?;
+        self.enter_epoch(epoch, now_ms + self.next_epoch_ms(has_staged_objects))?;
 
         // Release the objects without a row, because no older uploader can commit one any more.
         // Skip this if the engine is damaged, because it can have lost the rows of needed objects.
@@ -462,13 +452,23 @@ impl Uploader {
         are_ids_known && claim.directory_id != self.directory_id
     }
 
+    /// Returns the duration of an epoch that begins now.
+    fn next_epoch_ms(&self, has_staged_objects: bool) -> i64 {
+        if self.has_had_epoch || !has_staged_objects {
+            return EPOCH_MS;
+        }
+        let duration = FIRST_STAGING_EPOCH.min(self.tier.options.delete_delay.saturating_mul(10));
+        i64::try_from(duration.as_millis()).expect("it is at most two minutes")
+    }
+
     /// Makes a claimed epoch the current one, and resumes any copy from the origin.
-    fn enter_epoch(&mut self, row: TierEpoch, now_ms: i64) -> Result<(), UploadError> {
+    fn enter_epoch(&mut self, row: TierEpoch, ends_ms: i64) -> Result<(), UploadError> {
         self.copy = OriginCopy::resume(&*self.tier.store, &*self.engine, row)?;
         if let Some(image) = &mut self.image {
             image.on_objects_changed();
         }
-        self.epoch = Some(CurrentEpoch { row, began_ms: now_ms });
+        self.epoch = Some(CurrentEpoch { row, ends_ms });
+        self.has_had_epoch = true;
         // Each epoch numbers its objects from the start.
         self.number = 0;
         Ok(())
@@ -506,14 +506,14 @@ impl Uploader {
         mut objects: BTreeMap<u64, ObjectInfo>,
         now_ms: i64,
     ) -> Result<(), UploadError> {
+        // A staged object of this leader can get its row at any time until it leaves the registry.
+        objects.retain(|id, _| !self.tier.staged.contains(*id));
         objects.retain(|id, _| self.engine.get(tier_rows::OBJECTS, &id.to_be_bytes()).is_none());
         let held = sharing::held_in(&*self.tier.store, epoch)?;
         objects.retain(|_, object| !held.contains(&object.name));
 
         // The delay protects an upload that the original of a copied directory has completed.
-        let delay_ms =
-            u64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(u64::MAX);
-        let delete_at_ms = now_ms.saturating_add_unsigned(delay_ms).min(i64::MAX - 1);
+        let delete_at_ms = self.deletion_time(now_ms);
         for (id, ObjectInfo { name, .. }) in objects {
             tracing::info!("releasing object {name}, whose upload was interrupted");
             self.commit(vec![ObjectRow::orphan(id, delete_at_ms).put()])?;
@@ -527,10 +527,10 @@ impl Uploader {
         &self,
         epoch: TierEpoch,
         claim: &Claim,
+        mut rows: Vec<ObjectRow>,
         listed: &BTreeMap<u64, ObjectInfo>,
         is_empty: bool,
     ) -> Result<(), UploadError> {
-        let mut rows = ObjectRow::all(&*self.engine)?;
         rows.retain(|row| row.delete_at_ms.is_none() && row.link.is_none());
         if is_empty && !rows.is_empty() {
             return Err(UploadError::Empty(epoch.directory(), rows.len()));
@@ -590,167 +590,6 @@ impl Uploader {
     fn test(&self, epoch: TierEpoch, row: &ObjectRow, bytes: u64) -> Result<(), ObjectError> {
         let object = row.object(epoch);
         PendingRequest::start(|done| self.tier.store.get(&object, 0..bytes, done)).wait().map(drop)
-    }
-
-    /// Tests some lost objects again, and uploads their readable records to new objects.
-    /// Returns `true` if it has changed any.
-    fn replace_lost(&mut self, epoch: TierEpoch, now_ms: i64) -> Result<bool, UploadError> {
-        let lost = self.tier.lost();
-        let mut has_replaced = false;
-        let interval = self.tier.options.retry_interval * RETRY_INTERVALS_MAX;
-        for (id, error) in lost.take_due(interval, LOST_TESTS_MAX) {
-            let Some(row) = ObjectRow::get(&*self.engine, id) else {
-                // The object has been released since, so it no longer counts as lost.
-                lost.mark_not_lost(id);
-                continue;
-            };
-
-            self.retest_lost(epoch, &row, &error)?;
-            if lost.contains(id) {
-                has_replaced |= self.salvage(epoch, row, now_ms)?;
-            }
-        }
-        Ok(has_replaced)
-    }
-
-    /// Reads an object again that was lost with `error`, and records whether it is still lost.
-    fn retest_lost(
-        &self,
-        epoch: TierEpoch,
-        row: &ObjectRow,
-        error: &ObjectError,
-    ) -> Result<(), UploadError> {
-        // A restored server reads missing objects from its origin, so a successful read would not
-        // show that this namespace has the object. Copy it instead, which records the result too.
-        let may_be_in_origin = self.copy.is_some() || matches!(error, ObjectError::NotFound(_));
-        if may_be_in_origin {
-            inherit::copy_objects(self.tier, epoch, std::slice::from_ref(row))?;
-            return Ok(());
-        }
-
-        let lost = self.tier.lost();
-        // Corruption can be anywhere in the object. One byte disproves the other errors.
-        let is_corrupt = matches!(error, ObjectError::Corrupt { .. });
-        let test_bytes = if is_corrupt { row.length } else { 1 };
-        match self.test(epoch, row, test_bytes) {
-            Ok(()) => lost.mark_not_lost(row.id),
-            Err(error) if error.is_permanent() => lost.note(row.id, Some(&error)),
-            Err(outage) => return Err(outage.into()),
-        }
-        Ok(())
-    }
-
-    /// Moves the readable records of a lost object to new objects, and reduces its extents to the
-    /// other records, which the alarm then names. Returns `true` if it has changed any row.
-    fn salvage(
-        &mut self,
-        epoch: TierEpoch,
-        mut row: ObjectRow,
-        now_ms: i64,
-    ) -> Result<bool, UploadError> {
-        let SalvagePlan { builders, mut ops, lost_records, is_postponed } =
-            self.plan_salvage(epoch, &mut row)?;
-
-        // An extent is postponed to a later attempt while the WAL still has some of its records.
-        let are_all_records_saved = lost_records.is_empty() && !is_postponed;
-        if are_all_records_saved {
-            // The release removes all extents, so the `ops` that reduce them are not needed.
-            let release = self.release(&row, now_ms)?;
-            let has_changed = self.commit_salvage(epoch, &row, builders, release)?;
-            self.tier.lost().mark_not_lost(row.id);
-            return Ok(has_changed);
-        }
-
-        if !ops.is_empty() {
-            // `plan_salvage` has added the keys of the reduced extents to the row.
-            row.extents.sort_unstable();
-            row.extents.dedup();
-            ops.push(row.put());
-        }
-        let has_changed = self.commit_salvage(epoch, &row, builders, ops)?;
-        self.tier.lost().set_records(row.id, lost_records);
-        Ok(has_changed)
-    }
-
-    /// Uploads the replacements of a lost object, and commits their rows in one write with `ops`.
-    /// Returns `true` if it has changed any row.
-    fn commit_salvage(
-        &mut self,
-        epoch: TierEpoch,
-        lost: &ObjectRow,
-        builders: Vec<ObjectBuilder>,
-        mut ops: Vec<Op>,
-    ) -> Result<bool, UploadError> {
-        let has_readable_records = !builders.is_empty();
-        for builder in builders {
-            // The upload returns `ops` with its own rows added.
-            let replacement = self.start_replacement(epoch, builder, ops)?;
-            ops = self.await_upload(replacement)?;
-        }
-        let has_changed = !ops.is_empty();
-        self.commit(ops)?;
-
-        if has_readable_records {
-            tracing::warn!(
-                "object {} is lost; its readable records were uploaded again",
-                lost.object(epoch).name
-            );
-        }
-        Ok(has_changed)
-    }
-
-    /// Copies the readable records of a lost object to builders, and adds the keys of its reduced
-    /// extents to `row`.
-    fn plan_salvage(
-        &mut self,
-        epoch: TierEpoch,
-        row: &mut ObjectRow,
-    ) -> Result<SalvagePlan, UploadError> {
-        let object = DamagedObject::new(self.tier, epoch, row);
-        let known_lost = self.tier.lost().records_in(row.id);
-        let mut plan = SalvagePlan::default();
-        // For each log, the index of the first builder that has no extent of it yet.
-        let mut next_builders = BTreeMap::<LogId, usize>::new();
-
-        for stored in row.current_extents(|key| self.engine.get(tier_rows::EXTENTS, key))? {
-            let log = stored.log;
-            let extent = stored.extent;
-            // Do not read an extent again in which an earlier attempt found nothing readable. It
-            // stays lost as long as it has live records.
-            if known_lost.contains(&(log, stored.offsets()))
-                && self.read_state.state().live_in(log, extent.base, extent.last) > 0
-            {
-                plan.lost_records.push((log, stored.offsets()));
-                continue;
-            }
-
-            let Some(salvaged) = object.salvage(&self.read_state, &stored)? else {
-                // The WAL still has some of the records, so a later attempt handles this extent.
-                plan.is_postponed = true;
-                continue;
-            };
-            plan.lost_records.extend(salvaged.lost.iter().map(|offsets| (log, offsets.clone())));
-            let is_entirely_lost = salvaged.lost == [stored.offsets()];
-            if is_entirely_lost {
-                continue;
-            }
-
-            plan.reduce_to_lost(stored, &salvaged.lost, row);
-
-            // A run is a series of readable batches between losses, and becomes one extent. An
-            // object can have only one extent of each log, so each run goes to another builder.
-            let next_builder = next_builders.entry(log).or_default();
-            for run in salvaged.runs {
-                if *next_builder == plan.builders.len() {
-                    plan.builders.push(self.builder(epoch));
-                }
-                for batch in &run {
-                    plan.builders[*next_builder].push(log, batch)?;
-                }
-                *next_builder += 1;
-            }
-        }
-        Ok(plan)
     }
 
     /// Starts the upload of an object that replaces the extents that `ops` remove.
@@ -826,6 +665,13 @@ impl Uploader {
         Ok(extents.iter().map(ObjectExtent::remove).chain([released.put()]).collect())
     }
 
+    /// Returns the engine time from which an object that is released now can be deleted.
+    fn deletion_time(&self, now_ms: i64) -> i64 {
+        let delay_ms = u64::try_from(self.tier.options.delete_delay.as_millis());
+        // Stay below `i64::MAX`, which a stored row uses for "not released".
+        now_ms.saturating_add_unsigned(delay_ms.unwrap_or(u64::MAX)).min(i64::MAX - 1)
+    }
+
     fn builder(&mut self, epoch: TierEpoch) -> ObjectBuilder {
         self.number += 1;
         ObjectBuilder::new(self.read_state.clone(), epoch.object_id(self.number))
@@ -854,8 +700,7 @@ impl Uploader {
         let delay_ms =
             i64::try_from(self.tier.options.delete_delay.as_millis()).unwrap_or(i64::MAX);
         let verdicts = self.garbage.next_page(&*self.engine, &self.read_state, now_ms, delay_ms)?;
-        // Stay below `i64::MAX`, which a stored row uses for "not released".
-        let delete_at_ms = now_ms.saturating_add(delay_ms).min(i64::MAX - 1);
+        let delete_at_ms = self.deletion_time(now_ms);
 
         let mut ops = Vec::new();
         let mut to_delete = Vec::new();
@@ -919,7 +764,11 @@ impl Uploader {
             return Ok(());
         }
 
-        let unshared = sharing::leave(&*self.tier.store, epoch, rows)?;
+        // Staged objects are never shared, which saves a listing for each.
+        let (staged, packs): (Vec<_>, Vec<_>) =
+            rows.iter().cloned().partition(|row| row.source == ObjectSource::Staging);
+        let mut unshared = sharing::leave(&*self.tier.store, epoch, &packs)?;
+        unshared.extend(staged.iter().map(|row| row.object(epoch).name));
         self.delete(&unshared)?;
         let remove = |row: &ObjectRow| Op::Remove { table: tier_rows::OBJECTS, key: row.key() };
         Ok(self.commit(rows.iter().map(remove).collect())?)

@@ -377,7 +377,8 @@ impl WalWriter {
             in_flight.results.push((planned, done));
         }
 
-        let (plan, pending_state) = planner.finish_with_pending();
+        let (mut plan, pending_state) = planner.finish_with_pending();
+        encode::add_staged_rows(&mut plan, &self.read_state);
         in_flight.sync = plan.sync || must_sync_rejection;
         in_flight.pending_state = pending_state;
         in_flight.removals = plan.removals;
@@ -719,7 +720,6 @@ impl WalWriter {
     /// Applies a committed group to the index, including the WAL location of each batch. Also
     /// offers the batches to the tail cache.
     fn apply(&self, framed: &mut [EncodedStep], placed: GroupPosition, group: &GroupBuilder) {
-        let segment_id = u32::try_from(placed.segment).expect("fewer segments than 2^32");
         let mut locations = Vec::with_capacity(framed.len());
         for EncodedStep { step, start, length } in &*framed {
             let PlanStep::Batch { meta, payload, volatile } = step else { continue };
@@ -731,10 +731,8 @@ impl WalWriter {
                 continue;
             }
 
-            let position = u32::try_from(placed.position + *start as u64);
-            let position = position.expect("a segment is shorter than 4 GiB");
-            let length = u32::try_from(*length).expect("a frame is at most 264 MiB");
-            locations.push(BatchLocation::Disk { segment: segment_id, position, length });
+            let position = placed.position + *start as u64;
+            locations.push(BatchLocation::of_frame(meta, placed.segment, position, *length));
         }
 
         // Fill the cache first, so that a reader who finds a batch in the index also finds it

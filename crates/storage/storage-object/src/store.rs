@@ -192,6 +192,42 @@ impl RemoteStore {
         PendingRequest::start(|done| self.delete(&object.name, done)).wait()
     }
 
+    /// Stores an object, and then adds it to `cache`.
+    fn upload(
+        &self,
+        name: &str,
+        content: &[u8],
+        cache: Option<Arc<CacheAccess>>,
+        done: ObjectCallback<()>,
+    ) {
+        self.backend.count(RequestKind::Put);
+        // Encrypt on the caller's thread, so that the store's only thread stays free for reads.
+        let stored = self.keys.seal(name, content);
+
+        let backend = self.backend.clone();
+        let name = name.to_owned();
+        let request = async move {
+            let stored = Bytes::from(stored.map_err(|reason| corrupt(&name, reason))?);
+            match backend.client.put(&Path::from(name.as_str()), stored.clone().into()).await {
+                Ok(_) => backend.count_bytes(&backend.counters.sent_bytes, stored.len()),
+                Err(error @ object_store::Error::NotFound { .. }) => {
+                    let reason = format!("the bucket does not exist: {}", describe(&error));
+                    return Err(ObjectError::Denied(reason));
+                }
+                Err(error) => return Err(convert(&name, &error)),
+            }
+
+            // Clients wait for the result, so it does not wait for the cache.
+            if let Some(access) = cache {
+                let now = Instant::now();
+                let insert = move |cache: &Arc<DiskCache>| cache.insert(&name, 0, &stored, now);
+                tokio::spawn(async move { access.run(insert).await });
+            }
+            Ok(())
+        };
+        self.spawn(request, done);
+    }
+
     fn range_read(&self, object: &ObjectInfo, range: Range<u64>) -> RangeRead {
         let backend = self.backend.clone();
         RangeRead { backend, keys: self.keys.clone(), object: object.clone(), range }
@@ -215,26 +251,11 @@ impl RemoteStore {
 
 impl ObjectStore for RemoteStore {
     fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
-        self.backend.count(RequestKind::Put);
-        // Encrypt on the caller's thread, so that the store's only thread stays free for reads.
-        let stored = self.keys.seal(name, &content);
+        self.upload(name, &content, None, done);
+    }
 
-        let backend = self.backend.clone();
-        let name = name.to_owned();
-        let request = async move {
-            let stored = stored.map_err(|reason| corrupt(&name, reason))?;
-            let length = stored.len();
-            match backend.client.put(&Path::from(name.as_str()), stored.into()).await {
-                Ok(_) => backend.count_bytes(&backend.counters.sent_bytes, length),
-                Err(error @ object_store::Error::NotFound { .. }) => {
-                    let reason = format!("the bucket does not exist: {}", describe(&error));
-                    return Err(ObjectError::Denied(reason));
-                }
-                Err(error) => return Err(convert(&name, &error)),
-            }
-            Ok(())
-        };
-        self.spawn(request, done);
+    fn put_cached(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        self.upload(name, &content, self.disk_cache.clone(), done);
     }
 
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {

@@ -15,6 +15,7 @@
 mod built_records;
 mod damage;
 mod errors;
+mod retention;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -27,6 +28,7 @@ use model::subject::Subject;
 pub use self::built_records::BuiltRecords;
 pub use self::damage::{Damage, LostOffsets};
 pub use self::errors::{ReadError, SubmitError};
+pub use self::retention::{DiscardPolicy, RetentionPolicy};
 use crate::conditions::AppendRules;
 use crate::epochs;
 use crate::extent::TierBounds;
@@ -34,6 +36,7 @@ use crate::log_part::{LogPart, PartRequest};
 use crate::ranges;
 use crate::removals::RemovalReason;
 use crate::sizes::SizeRun;
+use crate::staging::{DownloadCallback, ObjectLease, RoutedBytes, StagedRecords};
 pub use crate::statistics::{
     EngineStats, Health, HistogramSnapshot, IndexMemory, JobDelay, Metric, StoredBytes,
 };
@@ -127,6 +130,9 @@ pub enum Op {
     DropLog(LogId),
     /// Appends records.
     Append(Append),
+    /// Says that the records of the next append have been uploaded, so that its log stores a
+    /// placeholder. Only the engine that has uploaded them adds this operation (ADR 176).
+    Staged(StagedRecords),
     /// Continues the copy of another engine's log. The log must have no limits, and no other write
     /// in flight. The write fails with [`crate::FailedCondition::End`] if the log ends above the part's start.
     Import {
@@ -290,59 +296,6 @@ pub struct RefTarget {
     pub queue: LogId,
     /// The priority level. The engine stores it without interpreting it.
     pub priority: u8,
-}
-
-/// The retention limits that the engine enforces. Queues and cursors can pin expired records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RetentionPolicy {
-    /// Maximum number of visible records.
-    pub max_records: Option<u64>,
-    /// Maximum total [size](crate::sizes) of the visible records in bytes. The limit removes a
-    /// client's batch only as a whole, and never removes the newest record.
-    pub max_bytes: Option<u64>,
-    /// Maximum number of visible records per subject, at least 1. The records from before the limit
-    /// was set or lowered need [`Op::CountSubjects`].
-    pub max_per_subject: Option<u32>,
-    /// The behavior when `max_records` or `max_bytes` is exceeded.
-    pub discard: DiscardPolicy,
-    /// If `true`, the cursors of the log are indexed for [`Engine::acked_offsets`].
-    pub indexes_cursors: bool,
-    /// The time for which message ids ([`Append::dedup_id`]) are remembered, on the engine clock. 0
-    /// disables deduplication.
-    pub dedup_window_ms: u64,
-    /// The age from which records that are in the object tier leave the local disk, on the engine
-    /// clock. `None` selects the default of the tier.
-    pub local_max_age_ms: Option<u64>,
-    /// The size beyond which the oldest records that are in the object tier leave the local disk.
-    /// `None` selects the default of the tier.
-    pub local_max_bytes: Option<u64>,
-    /// The time within which a record that is neither visible nor pinned leaves the disk, if that
-    /// is shorter than the engine's own limit.
-    pub erase_within_ms: Option<u64>,
-    /// If `true`, a recovery image includes the records that are not in the object tier yet, as far as
-    /// it has room. Otherwise it includes them only if its other state depends on them.
-    pub is_in_recovery_image: bool,
-}
-
-impl RetentionPolicy {
-    /// Returns `true` if a change to `new` makes the limit per subject forget the existing records.
-    pub(crate) fn restarts_counting(&self, new: &Self) -> bool {
-        match (self.max_per_subject, new.max_per_subject) {
-            (Some(old), Some(new)) => new < old,
-            (old, new) => old != new,
-        }
-    }
-}
-
-/// The behavior of a log at its record or byte limit.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum DiscardPolicy {
-    /// The oldest records expire.
-    #[default]
-    Old,
-    /// The append is rejected with [`SubmitError::Limit`]. The two limits never remove a record,
-    /// even if they are lowered.
-    New,
 }
 
 /// The redelivery state of a queue reference.
@@ -992,6 +945,22 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// visits all extents of the log.
     fn tier_bounds(&self, _log: LogId) -> Option<TierBounds> {
         None
+    }
+
+    /// Returns the payload bytes that a log has received as part of a bucket stream, since this
+    /// engine has started to accept writes.
+    fn routed_bytes(&self, _log: LogId) -> RoutedBytes {
+        RoutedBytes::default()
+    }
+
+    /// Lets another node upload some staged objects. Returns `None` while this engine stages nothing.
+    fn lease_objects(&self) -> Option<ObjectLease> {
+        None
+    }
+
+    /// Downloads an object of a lease, which has `length` bytes. It does not block.
+    fn download_staged(&self, _object: u64, _length: u32, done: DownloadCallback) {
+        done(Err("the storage engine has no staged objects".to_owned()));
     }
 
     /// Waits for all submitted writes, syncs them and rejects further writes. Reads still work.

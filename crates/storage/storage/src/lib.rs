@@ -9,6 +9,7 @@
 //! epochs   the starts of the engine in which the records of a log were written
 //! ranges   sets of offsets as lists of ranges
 //! sizes    the sizes that byte limits count; measure reads those of existing records
+//! staging  the places and the routes of the payloads of bucket streams
 //! format   record batch v2 (batch), its codecs (compression) and the encoding of records (record)
 //! state    the index, write planner and query code that engines share
 //! memory   the in-memory engine
@@ -40,6 +41,7 @@ mod renamed;
 mod repair_losses;
 pub mod replica;
 pub mod sizes;
+mod staging;
 pub mod state;
 mod statistics;
 #[cfg(any(test, feature = "suite"))]
@@ -68,5 +70,9 @@ pub use read_memory::{
 };
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use renamed::{LogAliases, RenamingEngine};
+pub use staging::{
+    DownloadCallback, DownloadedObject, ObjectLease, PayloadRoute, RoutedBytes, StagedBatch,
+    StagedRecords,
+};
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

@@ -92,6 +92,7 @@ impl Engine for RenamingEngine {
                 | Op::UpdateRefs { .. }
                 | Op::Put { .. }
                 | Op::Remove { .. }
+                | Op::Staged(_)
                 | Op::CountRemovals(_)
                 | Op::UseReserve => continue,
             };

@@ -117,8 +117,12 @@ const LOG_TABLES: [&str; 5] =
 pub trait Location: Clone + Debug + Send + Sync {
     /// Returns the WAL segment that contains the batch, or 0 if it is only in memory.
     fn segment_id(&self) -> u32;
-    /// Returns the size of the batch in bytes.
+    /// Returns the size of the batch in bytes. That of a placeholder includes the real batch.
     fn bytes(&self) -> u64;
+    /// Returns the bytes that the batch takes in its segment or in memory.
+    fn stored_bytes(&self) -> u64 {
+        self.bytes()
+    }
 }
 
 impl Location for Bytes {
@@ -256,7 +260,7 @@ impl<P: Location> State<P> {
     /// Applies an appended batch that is stored at the given location.
     pub fn apply_batch(&mut self, meta: &BatchMeta, location: P) {
         let segment_id = location.segment_id();
-        let size = location.bytes();
+        let size = location.stored_bytes();
 
         let log = self.log_mut(meta.log);
         let subjects_before = log.subjects.heap_subjects();
@@ -336,7 +340,7 @@ impl<P: Location> State<P> {
     /// Restores the location of a WAL batch whose other effects the checkpoint already includes.
     pub fn restore_batch_location(&mut self, meta: &BatchMeta, location: P) {
         let segment_id = location.segment_id();
-        let size = location.bytes();
+        let size = location.stored_bytes();
 
         // The log can have been dropped before the checkpoint.
         let Some(log) = self.logs.get_mut(meta.log) else { return };
@@ -919,6 +923,17 @@ impl<P: Location> State<P> {
     /// See [`Engine::retention`](crate::Engine::retention).
     pub fn retention(&self, log: LogId) -> Option<RetentionPolicy> {
         self.existing(log).map(|log| log.extra().policy.clone())
+    }
+
+    /// Returns the [`RetentionPolicy::bucket_stream`] of a log, unless that is only in memory.
+    pub fn bucket_stream(&self, log: LogId) -> Option<u64> {
+        let log = self.existing(log).filter(|log| log.row.mode != WriteMode::Memory)?;
+        log.extra().policy.bucket_stream
+    }
+
+    /// Returns `true` if any log belongs to a bucket stream. This visits all logs.
+    pub fn has_bucket_stream(&self) -> bool {
+        self.logs.iter().any(|log| log.exists() && log.extra().policy.bucket_stream.is_some())
     }
 
     /// See [`Engine::get`](crate::Engine::get).

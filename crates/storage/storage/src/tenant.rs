@@ -138,7 +138,7 @@ impl TenantEngine {
                 *key = self.key(table, key);
                 *table = ROWS;
             }
-            Op::UseReserve | Op::CountRemovals(_) => {}
+            Op::UseReserve | Op::CountRemovals(_) | Op::Staged(_) => {}
         }
         op
     }

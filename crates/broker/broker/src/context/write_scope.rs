@@ -216,7 +216,11 @@ pub(crate) fn log_of(op: &Op) -> Option<LogId> {
             let is_of_session = name.len() == size_of::<u64>();
             if is_of_session { None } else { Some(*log) }
         }
-        Op::Settle { .. } | Op::UpdateRefs { .. } | Op::UseReserve | Op::CountRemovals(_) => None,
+        Op::Settle { .. }
+        | Op::UpdateRefs { .. }
+        | Op::UseReserve
+        | Op::CountRemovals(_)
+        | Op::Staged(_) => None,
         Op::Put { table, key, .. } | Op::Remove { table, key } => {
             if !PARTITION_TABLES.contains(table) {
                 return None;

@@ -216,6 +216,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
         local_max_bytes: retention.local_max_bytes,
         erase_within_ms: retention.rules.as_ref().and_then(|rules| rules.erase_within_ms),
         is_in_recovery_image: false,
+        bucket_stream: None,
     }
 }
 

@@ -44,7 +44,7 @@
 //!  column      ([gap: varint][records - 1: varint][max timestamp: zigzag][append: zigzag])*
 //!              ([records: varint][subject: varint])*                omitted with one subject
 //!  directory   ([log: u64][base: u64][last: u64][records: u64][bytes: u64]
-//!               [compressed bytes: u64]
+//!               [compressed bytes: u64][staged bytes: u64]
 //!               [max timestamp: i64][newest append: i64][oldest append: i64]
 //!               [section position: u64][section length: u32]
 //!               [subject length: u32][subject])*                    ffff_ffff = several subjects
@@ -221,6 +221,8 @@ pub struct ExtentMeta {
     pub bytes: u64,
     /// The bytes that its blocks take in the file.
     pub compressed_bytes: u64,
+    /// The size of the real batches for which it has placeholders.
+    pub staged_bytes: u64,
     /// The highest timestamp.
     pub max_timestamp_ms: i64,
     /// The engine clock when the newest of its batches was appended.

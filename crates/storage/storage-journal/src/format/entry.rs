@@ -200,6 +200,7 @@ pub(crate) fn batch(frame: &Frame, appended_ms: i64) -> Result<BatchMeta, EntryE
         // A copied batch stores its own append time. Any other has that of its group.
         appended_ms: if is_copy { fields.i64()? } else { appended_ms },
         is_copy,
+        staged_bytes: storage::batch::staged_bytes(&payload),
         subjects,
         targets,
         producer,
@@ -418,10 +419,12 @@ pub(crate) fn log(fields: &mut FieldReader) -> Result<LogRow, EntryError> {
 const INDEXES_CURSORS: u8 = 1;
 /// The flag of a policy that is followed by `[local age: u64][local bytes: u64]`.
 const LOCAL_LIMITS: u8 = 2;
-/// The flag of a policy that ends with `[erasure limit: u64]`.
+/// The flag of a policy that continues with `[erasure limit: u64]`.
 const ERASURE_LIMIT: u8 = 4;
 /// The flag of a policy with `is_in_recovery_image`.
 const IN_RECOVERY_IMAGE: u8 = 8;
+/// The flag of a policy that ends with `[bucket stream: u64]`.
+const BUCKET_STREAM: u8 = 16;
 
 pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     out.put_u64_le(policy.max_records.unwrap_or(u64::MAX));
@@ -444,6 +447,9 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     if policy.is_in_recovery_image {
         flags |= IN_RECOVERY_IMAGE;
     }
+    if policy.bucket_stream.is_some() {
+        flags |= BUCKET_STREAM;
+    }
     out.put_u8(flags);
     out.put_u64_le(policy.dedup_window_ms);
 
@@ -455,6 +461,9 @@ pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &RetentionPolicy) {
     }
     if let Some(limit) = policy.erase_within_ms {
         out.put_u64_le(limit);
+    }
+    if let Some(stream) = policy.bucket_stream {
+        out.put_u64_le(stream);
     }
 }
 
@@ -477,6 +486,7 @@ pub(crate) fn policy(fields: &mut FieldReader) -> Result<RetentionPolicy, EntryE
         local_max_age_ms: if flags & LOCAL_LIMITS == 0 { None } else { limit(fields.u64()?) },
         local_max_bytes: if flags & LOCAL_LIMITS == 0 { None } else { limit(fields.u64()?) },
         erase_within_ms: if flags & ERASURE_LIMIT == 0 { None } else { Some(fields.u64()?) },
+        bucket_stream: if flags & BUCKET_STREAM == 0 { None } else { Some(fields.u64()?) },
     })
 }
 
@@ -658,6 +668,7 @@ mod tests {
             targets: vec![BatchRef { index: 2, queue: LogId(9), queue_offset: 77, priority: 3 }],
             appended_ms: 6,
             is_copy: false,
+            staged_bytes: 0,
             dedup_ids: vec![(1, u128::MAX - 5)],
             sizes: Vec::new(),
             producer: Some(Producer {
@@ -707,6 +718,7 @@ mod tests {
             local_max_bytes: Some(0),
             erase_within_ms: Some(7),
             is_in_recovery_image: true,
+            bucket_stream: Some(8),
         };
         let released = RefState { queue_offset: 4, deliveries: 2, expires_ms: 8 };
         let written = [

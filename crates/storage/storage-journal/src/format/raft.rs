@@ -284,6 +284,7 @@ mod tests {
             max_timestamp_ms: 0,
             appended_ms: 0,
             is_copy: false,
+            staged_bytes: 0,
             subjects: Subjects::One(model::render::mqtt::parse(&"a".into()).unwrap()),
             targets: Vec::new(),
             producer: None,

@@ -7,7 +7,7 @@
 //! tier          "reserved"             [object: u64], the highest id whose upload has begun
 //! tier          "adopted"              [number: u32], the number of links so far
 //! tier          "claim"                [namespace: u128][number: u32][token: u128][directory: u64]
-//! tier.objects  [object: u64]          [length: u64][delete at: i64][rewritten: u8]
+//! tier.objects  [object: u64]          [length: u64][delete at: i64][source: u8]
 //!                                      [n: u32]([log: u64][last: u64])*[link][stale since: i64, optional]
 //! tier.extents  [log: u64][last: u64]  [base: u64][object: u64][object length: u64]
 //!                                      [section: u64, u32][bytes: u32][compressed bytes: u32]
@@ -20,6 +20,7 @@
 //!
 //! Integers in keys are big-endian, and those in values little-endian. An object is a
 //! [pack](crate::files::data_file) with the name `<namespace>/<shard>/<epoch>-<number>.4k.pack`.
+//! A staged object has such a name too, but consists of batches alone, and no extent refers to it.
 //! The extents of a log in objects do not overlap.
 
 use std::ops::Range;
@@ -30,6 +31,7 @@ use storage::{Engine, LogId, Offset, Op, Table};
 
 use crate::format::codec::{EntryError, FieldReader, put_length};
 use crate::objects::{ObjectInfo, SMALL_BLOCKS_SUFFIX};
+use crate::tier::PlannedObject;
 
 pub(crate) const EPOCH: Table = "tier";
 pub(crate) const EPOCH_KEY: &[u8] = b"epoch";
@@ -245,6 +247,25 @@ pub(crate) fn epoch_of(object: u64) -> u32 {
     ((object & !OBJECT_BIT) >> 32) as u32
 }
 
+/// The source of the records of an object.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ObjectSource {
+    /// They were copied from the log to a pack.
+    #[default]
+    DataFiles = 0,
+    /// The pack replaces extents of other packs.
+    Rewrite = 1,
+    /// They are the writes of bucket streams, for which the logs have placeholders (ADR 176).
+    Staging = 2,
+}
+
+impl ObjectSource {
+    fn decode(code: u8) -> Result<Self, TierRowError> {
+        let all = [Self::DataFiles, Self::Rewrite, Self::Staging];
+        all.into_iter().find(|source| *source as u8 == code).ok_or(TierRowError)
+    }
+}
+
 /// An object that has been committed and not deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ObjectRow {
@@ -258,10 +279,11 @@ pub struct ObjectRow {
     pub delete_at_ms: Option<i64>,
     /// The engine time at which the object was first seen with deleted records.
     pub(crate) stale_since_ms: Option<i64>,
-    /// `true` if the object replaces one with expired records.
-    pub(crate) is_rewritten: bool,
+    /// The source of its records.
+    pub source: ObjectSource,
     /// The log and the last offset of each extent at the time of the upload. Merges move extents to
     /// other objects, so only [`Self::current_extents`] tells which ones the object still serves.
+    /// A staged object has the offset of its last record in each log instead.
     pub(crate) extents: Vec<(LogId, Offset)>,
 }
 
@@ -302,6 +324,17 @@ impl ObjectRow {
         Self { id, delete_at_ms: Some(delete_at_ms), ..Self::default() }
     }
 
+    /// Returns the row of a staged object.
+    pub(crate) fn staged(PlannedObject { id, length, last_offsets }: PlannedObject) -> Self {
+        Self { id, length, source: ObjectSource::Staging, extents: last_offsets, ..Self::default() }
+    }
+
+    /// Returns `true` if the value of a row says that its object has not been released.
+    pub(crate) fn is_unreleased(value: Bytes) -> bool {
+        let delete_at_ms = |mut fields: FieldReader| fields.u64().and_then(|_| fields.i64()).ok();
+        fields(value).ok().and_then(delete_at_ms) == Some(i64::MAX)
+    }
+
     /// Reads the row of an object that is in use.
     pub(crate) fn get(engine: &dyn Engine, id: u64) -> Option<Self> {
         Self::in_use(id, engine.get(OBJECTS, &id.to_be_bytes()))
@@ -320,7 +353,7 @@ impl ObjectRow {
             id,
             length: fields.u64()?,
             delete_at_ms: Some(fields.i64()?).filter(|at| *at != i64::MAX),
-            is_rewritten: fields.u8()? != 0,
+            source: ObjectSource::decode(fields.u8()?)?,
             extents: fields.list(16, |fields| Ok((LogId(fields.u64()?), fields.u64()?)))?,
             link: Link::decode(id, &mut fields)?,
             stale_since_ms: fields.i64().ok(),
@@ -331,7 +364,7 @@ impl ObjectRow {
         let mut value = vec![VERSION];
         value.put_u64_le(self.length);
         value.put_i64_le(self.delete_at_ms.unwrap_or(i64::MAX));
-        value.put_u8(self.is_rewritten.into());
+        value.put_u8(self.source as u8);
         put_length(&mut value, self.extents.len());
         for (log, last) in &self.extents {
             value.put_u64_le(log.0);

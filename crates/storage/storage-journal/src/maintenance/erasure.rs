@@ -7,7 +7,8 @@ use std::io;
 
 use hashbrown::{HashMap, HashSet};
 use storage::state::query::FetchError;
-use storage::{LogId, Offset, batch};
+use storage::state::removed_subject;
+use storage::{LogId, Offset, Subjects, batch};
 
 use crate::files::FileId;
 use crate::files::data_file::{ExtentMeta, FlushedBatch};
@@ -108,6 +109,15 @@ fn stores_dead_record(read_state: &ReadState, log: LogId, stored: &FlushedBatch)
     }
     let records = batch::records(&stored.bytes);
     let state = read_state.state();
+    // Of a record in a staged object, the file has only the subject, which can be a key.
+    if batch::is_placeholder(&stored.bytes)
+        && let Subjects::Each(subjects) = &stored.subjects
+    {
+        let removed = removed_subject();
+        let mut named = (stored.base..).zip(&**subjects).filter(|(_, name)| **name != removed);
+        return named.any(|(offset, _)| !state.is_needed(log, offset));
+    }
+
     match records {
         Ok(records) => records.iter().any(|record| !state.is_needed(log, record.offset)),
         // A batch that cannot be decoded is removed only as a whole.

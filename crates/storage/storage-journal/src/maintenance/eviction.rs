@@ -11,12 +11,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use hashbrown::HashMap;
+use hashbrown::{HashMap, HashSet};
 use storage::state::{Extent, State};
 use storage::{LogId, Offset};
 
 use crate::files::FileId;
-use crate::format::tier_rows::{self, ObjectRow, TierEpoch};
+use crate::format::tier_rows::{self, ObjectRow, ObjectSource, TierEpoch};
 use crate::fs::vfs::DiskSpace;
 use crate::maintenance::merge;
 use crate::manifest::ManifestState;
@@ -56,7 +56,10 @@ pub(super) struct LocalRetention {
 impl LocalRetention {
     pub(super) fn of(state: &State<BatchLocation>, tier: &ObjectTier, log: LogId) -> Self {
         let policy = state.retention(log).unwrap_or_default();
-        let max_age_ms = policy.local_max_age_ms.or(tier.options.local_max_age_ms);
+        // A bucket stream would otherwise make every new replica download its recent records.
+        let default_ms =
+            if policy.bucket_stream.is_some() { Some(0) } else { tier.options.local_max_age_ms };
+        let max_age_ms = policy.local_max_age_ms.or(default_ms);
         Self { max_age_ms, max_bytes: policy.local_max_bytes }
     }
 
@@ -114,6 +117,8 @@ fn forget_unused_lost_objects(tier: &ObjectTier, read_state: &ReadState) {
 pub(super) struct Evictor {
     /// The logs in each data file, which saves a visit of all logs.
     logs: HashMap<FileId, Vec<LogId>>,
+    /// The logs that have placeholders in each of these files.
+    with_placeholders: HashSet<(FileId, LogId)>,
     /// The lowest object id that has not been checked for a rewrite.
     next_object: u64,
     not_before: Option<Instant>,
@@ -183,7 +188,8 @@ impl Evictor {
         // makes evictions earlier or later.
         let clock_ms = read_state.clocks().engine_ms;
         for log in self.local_logs(read_state, manifest) {
-            examine(&read_state.state(), tier, clock_ms, log, &mut findings);
+            let has_placeholders = |file| self.with_placeholders.contains(&(file, log));
+            examine(&read_state.state(), tier, clock_ms, log, has_placeholders, &mut findings);
         }
         findings
     }
@@ -200,11 +206,14 @@ impl Evictor {
     /// Returns the logs that can have an extent in a data file.
     fn local_logs(&mut self, read_state: &ReadState, manifest: &ManifestState) -> BTreeSet<LogId> {
         self.logs.retain(|id, _| manifest.data_files.contains_key(id));
+        self.with_placeholders.retain(|(id, _)| manifest.data_files.contains_key(id));
         for id in manifest.data_files.keys() {
             if !self.logs.contains_key(id)
                 && let Ok(directory) = merge::directory(read_state, *id)
             {
                 self.logs.insert(*id, directory.iter().map(|meta| meta.log).collect());
+                let staged = directory.iter().filter(|meta| meta.staged_bytes > 0);
+                self.with_placeholders.extend(staged.map(|meta| (*id, meta.log)));
             }
         }
         self.logs.values().flatten().copied().collect()
@@ -218,7 +227,7 @@ impl Evictor {
         let mut logs = BTreeSet::new();
         for row in rows.into_iter().flat_map(ObjectRow::decode) {
             self.next_object = row.id + 1;
-            if row.is_rewritten {
+            if row.source == ObjectSource::Rewrite {
                 logs.extend(row.extents.iter().map(|(log, _)| *log));
             }
         }
@@ -285,6 +294,7 @@ fn examine(
     tier: &ObjectTier,
     clock_ms: i64,
     log: LogId,
+    has_placeholders: impl Fn(FileId) -> bool,
     findings: &mut Findings,
 ) {
     let retention = LocalRetention::of(state, tier, log);
@@ -315,7 +325,9 @@ fn examine(
             continue;
         }
 
-        let is_expired = retention.excludes(&extent, clock_ms, || newer_bytes);
+        // Placeholders are no local copy, so there is nothing to retain.
+        let is_expired = has_placeholders(FileId(extent.file))
+            || retention.excludes(&extent, clock_ms, || newer_bytes);
         let list = if is_expired { &mut findings.expired } else { &mut findings.retained };
         list.push((log, extent));
     }

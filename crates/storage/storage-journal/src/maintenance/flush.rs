@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use storage::state::query::FetchError;
-use storage::state::{Extent, FlushCandidate, State};
+use storage::state::{Extent, FlushCandidate, Location, State};
 use storage::{LogId, Offset};
 
 use crate::files::data_file::{self, DataFileKind, DataFileWriter, Entry, ExtentMeta, WrittenFile};
@@ -37,7 +37,10 @@ pub(crate) struct FlushRange {
     pub(crate) log: LogId,
     base: Offset,
     last: Offset,
+    /// The bytes that the batches take in their segments.
     pub(crate) bytes: u64,
+    /// Their size as an extent, in which placeholders count with their real batches.
+    extent_bytes: u64,
     pub(crate) batches: u64,
 }
 
@@ -89,7 +92,7 @@ pub(crate) fn extent_of(file: FileId, meta: &ExtentMeta) -> Extent {
         last: meta.last,
         file: file.0,
         section: meta.section,
-        bytes: u32::try_from(meta.bytes).unwrap_or(u32::MAX),
+        bytes: u32::try_from(meta.bytes.saturating_add(meta.staged_bytes)).unwrap_or(u32::MAX),
         compressed_bytes: u32::try_from(meta.compressed_bytes).unwrap_or(u32::MAX),
         max_timestamp_ms: meta.max_timestamp_ms,
         appended_ms: meta.appended_ms,
@@ -117,16 +120,18 @@ pub(crate) fn ranges_in(
         for (log, base) in part.iter().filter(|(log, base)| !is_adopted(*log, *base..base + 1)) {
             // The batch can have been deleted since it was listed.
             let Some(batch) = state.flush_candidate(*log, *base, segment_id) else { continue };
-            let bytes = storage::state::Location::bytes(&batch.location);
+            let bytes = batch.location.stored_bytes();
+            let extent_bytes = batch.location.bytes();
 
             if let Some(range) = ranges.last_mut() {
                 let gap = range.last + 1..batch.base;
                 let continues_range = range.log == *log
-                    && range.bytes + bytes <= EXTENT_BYTES_MAX
+                    && range.extent_bytes + extent_bytes <= EXTENT_BYTES_MAX
                     && (gap.is_empty()
                         || (!is_adopted(*log, gap.clone()) && state.is_gap_hidden(*log, gap)));
                 if continues_range {
                     range.bytes += bytes;
+                    range.extent_bytes += extent_bytes;
                     range.batches += 1;
                     range.last = batch.last;
                     continue;
@@ -137,6 +142,7 @@ pub(crate) fn ranges_in(
                 base: batch.base,
                 last: batch.last,
                 bytes,
+                extent_bytes,
                 batches: 1,
             });
         }

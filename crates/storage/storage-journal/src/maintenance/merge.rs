@@ -451,7 +451,8 @@ pub(crate) fn live_part(read_state: &ReadState, log: LogId, batch: &FlushedBatch
     if !needed.contains(&true) {
         return None;
     }
-    if !needed.contains(&false) {
+    // A placeholder has no records to remove. Its dead ones are left out of the pack.
+    if !needed.contains(&false) || batch::is_placeholder(&batch.bytes) {
         return Some(batch.bytes.clone());
     }
 

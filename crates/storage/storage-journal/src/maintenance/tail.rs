@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use storage::state::query::FetchError;
-use storage::state::{Extent, FlushCandidate, State};
+use storage::state::{Extent, FlushCandidate, Location, State};
 use storage::{LogId, Offset, WriteMode};
 
 use crate::files::FileId;
@@ -83,7 +83,8 @@ fn need_of(state: &State<BatchLocation>, log: LogId) -> Option<Need> {
     if row.first > 0 {
         return Some(Need::Trimmed);
     }
-    state.retention(log)?.is_in_recovery_image.then_some(Need::Requested)
+    let policy = state.retention(log)?;
+    (policy.is_in_recovery_image || policy.bucket_stream.is_some()).then_some(Need::Requested)
 }
 
 /// A tail that a recovery image needs.
@@ -111,11 +112,24 @@ fn measure(state: &State<BatchLocation>, log: LogId) -> Option<Candidate> {
         uploaded.saturating_mul(extent.bytes.into()) / count
     });
     let log_bytes = state.log_bytes(log);
-    let bytes = log_bytes.saturating_sub(uploaded_bytes.sum());
+    let bytes = match state.bucket_stream(log) {
+        Some(_) => stored_bytes_from(state, log, from),
+        None => log_bytes.saturating_sub(uploaded_bytes.sum()),
+    };
 
     let is_retention = need == Need::Trimmed && bytes <= log_bytes / RETAINED_TAILS_MIN;
     let is_awaited = !is_retention && from < end && state.live_in(log, from, end - 1) > 0;
     Some(Candidate { need, bytes, log, from, is_awaited })
+}
+
+/// Estimates the disk space of the batches of a log from an offset on. For a bucket stream, that is
+/// far less than their size.
+fn stored_bytes_from(state: &State<BatchLocation>, log: LogId, from: Offset) -> u64 {
+    let tail = from..Offset::MAX;
+    let extents = state.extents(log).into_iter().filter_map(|extent| extent.part(&tail));
+    let flushed: u64 = extents.map(|part| u64::from(part.compressed_bytes)).sum();
+    let unflushed = state.flush_candidates(log, tail, u32::MAX, usize::MAX);
+    flushed + unflushed.iter().map(|batch| batch.location.stored_bytes()).sum::<u64>()
 }
 
 /// Selects the tails that fit, in the order of their need and then of their size.

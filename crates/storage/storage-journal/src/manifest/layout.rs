@@ -29,7 +29,7 @@ const MAGIC_MARKER: &[u8; 8] = b"RMQWITNS";
 const MAGIC_EDIT: &[u8; 4] = b"EDIT";
 const MAGIC_CURRENT: &[u8; 8] = b"RMQCURRT";
 /// The lower formats are those of the development builds before version 0.1.0.
-const FORMAT: u16 = 7;
+const FORMAT: u16 = 8;
 /// Features that a reader must know; none exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
 /// Features that only a writer must know. None exist yet. Opening a manifest can write to it.

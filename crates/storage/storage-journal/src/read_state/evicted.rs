@@ -22,6 +22,7 @@ use crate::files::cache::{ExtentQueries, read_failure};
 use crate::files::data_file::{FlushedBatch, ReadRanges};
 use crate::format::tier_rows::{self, ObjectExtent, TierEpoch, TierRowError, extent_key};
 use crate::fs::vfs::VfsFile;
+use crate::objects::ObjectInfo;
 use crate::tier::{ObjectRead, ObjectTier, Prefetch, Requester};
 use crate::wal::BatchLocation;
 
@@ -101,13 +102,13 @@ pub(crate) fn stored_bytes(read_state: &ReadState) -> BTreeMap<u32, StoredBytes>
 
 /// An object, presented as a read-only file.
 #[derive(Debug)]
-struct ObjectFile {
-    tier: &'static ObjectTier,
-    object: ObjectRead,
+pub(super) struct ObjectFile {
+    pub(super) tier: &'static ObjectTier,
+    pub(super) object: ObjectRead,
 }
 
 impl ObjectFile {
-    fn prefetch(&self, range: &Range<u64>, purpose: Prefetch) -> bool {
+    pub(super) fn prefetch(&self, range: &Range<u64>, purpose: Prefetch) -> bool {
         self.tier.prefetch(&self.object, range, purpose)
     }
 
@@ -163,6 +164,8 @@ pub(crate) struct EvictedQueries<'a> {
     pub(super) read_state: &'a ReadState,
     pub(super) log: LogId,
     pub(super) requester: Requester,
+    /// `true` if the log has only placeholders for the records, so that none is on the disk.
+    pub(super) replaces_placeholders: bool,
 }
 
 fn invalid_row(error: TierRowError) -> FetchError {
@@ -187,13 +190,21 @@ impl<'a> EvictedQueries<'a> {
     }
 
     fn file(&self, found: &ObjectExtent) -> Result<ObjectFile, FetchError> {
+        self.object_file(found.extent.file, |epoch| found.object(epoch))
+    }
+
+    /// Returns the object with an id, whose name and length `describe` returns.
+    pub(super) fn object_file(
+        &self,
+        id: u64,
+        describe: impl FnOnce(TierEpoch) -> ObjectInfo,
+    ) -> Result<ObjectFile, FetchError> {
         let tier = self.read_state.tier().ok_or_else(|| {
             read_failure(|| "they are in the object tier, which is not configured".to_owned())
         })?;
         let row = self.read_state.state().get(tier_rows::EPOCH, tier_rows::EPOCH_KEY);
         let epoch = row.ok_or(TierRowError).and_then(TierEpoch::decode).map_err(invalid_row)?;
-        let info = found.object(epoch);
-        let object = ObjectRead { id: found.extent.file, info, requester: self.requester };
+        let object = ObjectRead { id, info: describe(epoch), requester: self.requester };
         Ok(ObjectFile { tier, object })
     }
 
@@ -208,7 +219,9 @@ impl<'a> EvictedQueries<'a> {
     /// Returns the next extent in an object, if its records are not on the disk.
     fn next_evicted(&self, from: Offset) -> Option<ObjectExtent> {
         let state = self.read_state.state();
-        state.extent_from(self.log, from).filter(Extent::is_evicted)?;
+        if !self.replaces_placeholders {
+            state.extent_from(self.log, from).filter(Extent::is_evicted)?;
+        }
         object_extents(&state, self.log, from).next()?.ok()
     }
 
@@ -383,14 +396,33 @@ impl<'a> EvictedQueries<'a> {
             Ok(if batches.is_empty() { None } else { Some(batches) })
         });
         let batches = batches?.unwrap_or_default();
+        self.read_ahead(from, &batches);
+        Ok(batches)
+    }
 
+    /// Reads the batch with some offsets from its pack, and about `max_bytes` with the following
+    /// ones. Fails if no pack has the offsets although one of them is visible.
+    pub(super) fn read_for_placeholder(
+        &self,
+        offsets: Range<Offset>,
+        max_bytes: usize,
+    ) -> Result<Vec<StoredBatch>, FetchError> {
+        let from = offsets.start;
+        let queries = Self { replaces_placeholders: true, ..*self };
+        let Some(found) = queries.first_in(offsets)? else { return Ok(Vec::new()) };
+        let batches = queries.read_object(&found, from, max_bytes)?;
+        queries.read_ahead(from, &batches);
+        Ok(batches)
+    }
+
+    /// Starts the downloads that follow the batches of a sequential reader.
+    fn read_ahead(&self, from: Offset, batches: &[StoredBatch]) {
         if let Some(tier) = self.read_state.tier()
             && let Some(last) = batches.last()
         {
-            let window = tier.read_ahead(self.log, from, &batches);
+            let window = tier.read_ahead(self.log, from, batches);
             self.prefetch(last.last + 1, window, Prefetch::ReadAhead);
         }
-        Ok(batches)
     }
 
     /// Like [`Self::read`], for a copy: the batches have their append times, and nothing is read ahead.

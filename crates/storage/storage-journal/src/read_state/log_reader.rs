@@ -5,7 +5,9 @@
 //! replica, a query fails until the damaged records have been fetched from another one (ADR 116).
 
 use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
 use std::io;
+use std::num::NonZeroU32;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, PoisonError};
@@ -13,15 +15,17 @@ use std::sync::{Arc, PoisonError};
 use bytes::Bytes;
 use model::filter::Filter;
 use model::subject::Subject;
+use storage::batch::{self, Placeholder};
 use storage::replica::RecordRange;
 use storage::state::query::{BatchSource, FetchError, Query, Search, WantedPart};
-use storage::state::{DeletedOffsets, Extent, LocatedBatch};
+use storage::state::{DeletedOffsets, Extent, FlushCandidate, LocatedBatch, Location};
 use storage::{LogId, LostOffsets, Offset, StoredBatch};
 
 use super::ReadState;
 use super::evicted::{EvictedQueries, split_uploaded};
+use super::placeholders::PlaceholderReader;
 use crate::files::cache::{ExtentQueries, read_failure};
-use crate::files::data_file::{DamageSink, DataFileError};
+use crate::files::data_file::{DamageSink, DataFileError, FlushedBatch};
 use crate::format::{entry, frame};
 use crate::fs::vfs;
 use crate::patch::{BatchSink, Patch};
@@ -34,7 +38,7 @@ const SPAN_BYTES_MAX: u32 = 2 << 20;
 /// Bytes of a WAL segment that contain several frames of one log.
 #[derive(Debug)]
 struct FrameSpan {
-    segment: u32,
+    segment: NonZeroU32,
     position: u32,
     bytes: Bytes,
     /// The checksum seed of the segment.
@@ -44,7 +48,7 @@ struct FrameSpan {
 impl FrameSpan {
     /// Returns the batch at a location, if the span contains it and its frame is intact.
     fn batch(&self, location: &BatchLocation) -> Option<Bytes> {
-        let BatchLocation::Disk { segment, position, length } = *location else { return None };
+        let BatchLocation::Disk { segment, position, length, .. } = *location else { return None };
         if segment != self.segment {
             return None;
         }
@@ -65,6 +69,8 @@ pub(crate) struct LogReader<'a> {
     read_state: &'a ReadState,
     /// The queries on extents that are only in the object tier. They never skip damage.
     pub(crate) evicted: EvictedQueries<'a>,
+    /// See [`PlaceholderReader::packed`].
+    packed: RefCell<VecDeque<StoredBatch>>,
     /// The log whose damaged records are skipped. With `None`, damaged records are an error.
     skips_damage_in: Option<LogId>,
     skipped: RefCell<Vec<Range<Offset>>>,
@@ -92,7 +98,13 @@ impl<'a> LogReader<'a> {
     ) -> Self {
         Self {
             read_state,
-            evicted: EvictedQueries { read_state, log, requester: Requester::Query },
+            evicted: EvictedQueries {
+                read_state,
+                log,
+                requester: Requester::Query,
+                replaces_placeholders: false,
+            },
+            packed: RefCell::default(),
             skips_damage_in,
             skipped: RefCell::default(),
             uploaded: RefCell::default(),
@@ -126,6 +138,11 @@ impl<'a> LogReader<'a> {
 
     pub(crate) fn extents(&self) -> ExtentQueries<'_> {
         self.read_state.data_files.queries(self.skips_damage_in.map(|_| self as &dyn DamageSink))
+    }
+
+    /// Returns the reader that turns the placeholders of this log into batches.
+    pub(crate) fn placeholders(&self) -> PlaceholderReader<'_> {
+        PlaceholderReader { objects: self.evicted, packed: &self.packed }
     }
 
     /// Returns the offsets that [`Self::extents`] has skipped although objects hold them.
@@ -174,8 +191,8 @@ impl<'a> LogReader<'a> {
     ) -> Result<Bytes, FetchError> {
         let (sequence, position, length) = match location {
             BatchLocation::Memory(bytes) => return Ok(Bytes::clone(bytes)),
-            BatchLocation::Disk { segment, position, length } => {
-                (u64::from(*segment), u64::from(*position), *length as usize)
+            BatchLocation::Disk { segment, position, length, .. } => {
+                (u64::from(segment.get()), u64::from(*position), *length as usize)
             }
         };
 
@@ -202,6 +219,90 @@ impl<'a> LogReader<'a> {
         }
     }
 
+    /// Reads about `max_bytes` of WAL batches as they are stored, for a copy. The result ends before
+    /// an unreadable batch, unless that is the first.
+    pub(crate) fn read_unflushed(
+        &self,
+        located: Vec<FlushCandidate<BatchLocation>>,
+        max_bytes: usize,
+    ) -> Result<Vec<FlushedBatch>, FetchError> {
+        let mut batches = Vec::new();
+        let mut read_bytes = 0;
+        for batch in located {
+            let FlushCandidate { base, last, max_timestamp_ms, appended_ms, location, subjects } =
+                batch;
+            let bytes = match self.fetch_at(&location, base..last + 1) {
+                Ok(bytes) => bytes,
+                Err(error) if batches.is_empty() => return Err(error),
+                Err(_) => break,
+            };
+            let block = None;
+            batches.push(FlushedBatch {
+                base,
+                last,
+                max_timestamp_ms,
+                appended_ms,
+                bytes,
+                subjects,
+                block,
+            });
+
+            read_bytes += location.bytes();
+            if read_bytes >= max_bytes as u64 {
+                break;
+            }
+        }
+        Ok(batches)
+    }
+
+    /// Returns a WAL batch as it is stored: from the span (the bytes that an earlier call has read
+    /// ahead), the cache or the disk. A disk read can include the `following` batches, and then
+    /// becomes the new span.
+    #[inline]
+    fn fetch_stored(
+        &self,
+        log: LogId,
+        found: &LocatedBatch<BatchLocation>,
+        following: &[LocatedBatch<BatchLocation>],
+    ) -> Result<Bytes, FetchError> {
+        if let Some(bytes) =
+            self.span.borrow().as_ref().and_then(|span| span.batch(&found.location))
+        {
+            return Ok(bytes);
+        }
+
+        let mut cached = self.read_state.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(bytes) = cached.get((log, found.base)) {
+            return Ok(bytes);
+        }
+        drop(cached);
+
+        if let Some(bytes) = self.read_span(&found.location, following) {
+            return Ok(bytes);
+        }
+        self.fetch_at(&found.location, found.base..found.last + 1)
+    }
+
+    /// Returns the batch for which the WAL has a placeholder. The error is `Lost` if it has no live
+    /// record, and the caller should skip it.
+    #[cold]
+    fn fetch_staged(
+        &self,
+        log: LogId,
+        found: &LocatedBatch<BatchLocation>,
+        following: &[LocatedBatch<BatchLocation>],
+    ) -> Result<Bytes, FetchError> {
+        let stored = self.fetch_stored(log, found, following)?;
+        let placeholder = Placeholder::decode(&stored).expect("the location says what it has");
+
+        // Damage in a later frame must not fail this read, so the reader of these is another one.
+        let ahead = self.read_state.strict_reader();
+        let later = following.iter().filter(|later| later.location.is_placeholder());
+        let later = later
+            .map_while(|later| Placeholder::decode(&ahead.fetch_stored(log, later, &[]).ok()?));
+        self.placeholders().read(&placeholder, later)?.ok_or(FetchError::Lost)
+    }
+
     /// Reads the frame at `first` and the following ones with one disk read, and returns the first
     /// batch. The bytes read, called a span, are kept for later fetches. A span grows only while
     /// the wanted frames fill half of it. Returns `None` if the frame must be read alone.
@@ -210,12 +311,15 @@ impl<'a> LogReader<'a> {
         first: &BatchLocation,
         following: &[LocatedBatch<BatchLocation>],
     ) -> Option<Bytes> {
-        let BatchLocation::Disk { segment, position: start, length } = *first else { return None };
+        let BatchLocation::Disk { segment, position: start, length, .. } = *first else {
+            return None;
+        };
         let mut span_bytes = length;
         let mut wanted_bytes = length;
         for next in following {
-            let BatchLocation::Disk { segment: next_segment, position, length: next_length } =
-                next.location
+            let BatchLocation::Disk {
+                segment: next_segment, position, length: next_length, ..
+            } = next.location
             else {
                 break;
             };
@@ -245,8 +349,8 @@ impl<'a> LogReader<'a> {
     }
 
     /// Reads bytes of a segment. Returns `None` if it has been released or the read fails.
-    fn load_span(&self, segment: u32, position: u32, length: u32) -> Option<FrameSpan> {
-        let file = self.read_state.segments.get(segment.into())?;
+    fn load_span(&self, segment: NonZeroU32, position: u32, length: u32) -> Option<FrameSpan> {
+        let file = self.read_state.segments.get(segment.get().into())?;
         let length = length as usize;
         let mut reservation = vfs::reserve_batches(file.file(), length, length).ok()?;
         let bytes = reservation.attach(vfs::read_bytes(file.file(), position.into(), length).ok()?);
@@ -305,43 +409,45 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         self.fetch_ahead(log, found, &[])
     }
 
-    /// Returns a batch from the span (the bytes that an earlier call has read ahead), the cache or
-    /// the disk. A disk read can include the `following` batches, and then becomes the new span.
     fn fetch_ahead(
         &self,
         log: LogId,
         found: &LocatedBatch<BatchLocation>,
         following: &[LocatedBatch<BatchLocation>],
     ) -> Result<Bytes, FetchError> {
-        if let Some(bytes) =
-            self.span.borrow().as_ref().and_then(|span| span.batch(&found.location))
-        {
-            return Ok(bytes);
+        if found.location.is_placeholder() {
+            return self.fetch_staged(log, found, following);
         }
-
-        let mut cached = self.read_state.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(bytes) = cached.get((log, found.base)) {
-            return Ok(bytes);
-        }
-        drop(cached);
-
-        if let Some(bytes) = self.read_span(&found.location, following) {
-            return Ok(bytes);
-        }
-        self.fetch_at(&found.location, found.base..found.last + 1)
+        self.fetch_stored(log, found, following)
     }
 
     fn read(
         &self,
         extent: &Extent,
-        from: Offset,
+        mut from: Offset,
         max_bytes: usize,
         part: WantedPart,
     ) -> Result<Vec<StoredBatch>, FetchError> {
-        let found = self.local(extent, |file| {
-            self.read_state.io_budget.read(max_bytes, |bytes| file.read(extent, from, bytes, part))
-        })?;
-        found.map_or_else(|| self.evicted.read(extent, from, max_bytes), Ok)
+        loop {
+            let found = self.local(extent, |file| {
+                let read = |bytes| file.read(extent, from, bytes, part);
+                self.read_state.io_budget.read(max_bytes, read)
+            })?;
+            let Some(mut batches) = found else {
+                return self.evicted.read(extent, from, max_bytes);
+            };
+            if !batches.iter().any(|stored| batch::is_placeholder(&stored.bytes)) {
+                return Ok(batches);
+            }
+
+            let next = batches.last().map_or(from, |last| last.last + 1);
+            self.placeholders().replace_in(&mut batches, |stored| &mut stored.bytes)?;
+            // The caller takes an empty list for the end of the extent.
+            if !batches.is_empty() {
+                return Ok(batches);
+            }
+            from = next;
+        }
     }
 
     fn exceeds(&self, extent: &Extent, from: Offset, max_bytes: usize) -> bool {
@@ -401,11 +507,23 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
     fn at_or_after(
         &self,
         extent: &Extent,
-        from: Offset,
+        mut from: Offset,
         timestamp_ms: i64,
     ) -> Result<Option<StoredBatch>, FetchError> {
-        let found = self.local(extent, |file| file.at_or_after(extent, from, timestamp_ms))?;
-        found.map_or_else(|| self.evicted.at_or_after(extent, from, timestamp_ms), Ok)
+        loop {
+            let found = self.local(extent, |file| file.at_or_after(extent, from, timestamp_ms))?;
+            let Some(found) = found else {
+                return self.evicted.at_or_after(extent, from, timestamp_ms);
+            };
+            let Some(stored) = found else { return Ok(None) };
+
+            from = stored.last + 1;
+            let mut batches = vec![stored];
+            self.placeholders().replace_in(&mut batches, |stored| &mut stored.bytes)?;
+            if !batches.is_empty() {
+                return Ok(batches.pop());
+            }
+        }
     }
 
     fn appended_since(&self, extent: &Extent, clock_ms: i64) -> Result<Offset, FetchError> {

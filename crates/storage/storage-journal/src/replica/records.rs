@@ -16,11 +16,9 @@ use crate::engine::EngineParts;
 use crate::files::data_file::FlushedBatch;
 use crate::patch::{Chunk, Repairs};
 use crate::raft_log::rows;
-use crate::read_state::{LogReader, ReadState};
+use crate::read_state::{LogReader, ReadState, StoredPart};
 use crate::wal::BatchLocation;
 
-/// The number of WAL batches that are looked up per lock acquisition.
-const LOOKUP_BATCHES: usize = 100;
 /// The number of times that one chunk follows records which maintenance has moved.
 const MOVES_MAX: u32 = 8;
 /// The size of the extents that one pass downloads from the object tier. The replicas of a node share
@@ -176,52 +174,17 @@ fn read(
     max_bytes: usize,
     batches: &mut Vec<FlushedBatch>,
 ) -> Result<Offset, FetchError> {
-    let state = read_state.state();
-    if let Some(extent) = state.extent_from(log, offsets.start) {
-        drop(state);
-        if extent.base > offsets.start {
-            return Ok(extent.base);
+    let (read, end) = match read_state.locate(log, offsets.clone()) {
+        StoredPart::Extent(extent) if extent.base > offsets.start => return Ok(extent.base),
+        StoredPart::Extent(extent) => {
+            let read = |bytes| read_extent(reader, &extent, offsets.start, bytes);
+            (read_state.io_budget.read(max_bytes, read)?, extent.last + 1)
         }
-        let read = |bytes| read_extent(reader, &extent, offsets.start, bytes);
-        let flushed = read_state.io_budget.read(max_bytes, read)?;
-        let last = flushed.last().map_or(extent.last, |batch| batch.last);
-        batches.extend(flushed);
-        return Ok(last + 1);
-    }
+        StoredPart::Wal(located) => (reader.read_unflushed(located, max_bytes)?, offsets.end),
+    };
 
-    // The records after the last extent are in any of the WAL segments.
-    let newest_segment = u32::MAX;
-    let candidates = state.flush_candidates(log, offsets.clone(), newest_segment, LOOKUP_BATCHES);
-    drop(state);
-    if candidates.is_empty() {
-        return Ok(offsets.end);
-    }
-
-    let mut next = offsets.start;
-    let mut read_bytes = 0;
-    for (index, batch) in candidates.into_iter().enumerate() {
-        let bytes = match reader.fetch_at(&batch.location, batch.base..batch.last + 1) {
-            Ok(bytes) => bytes,
-            Err(error) if index == 0 => return Err(error),
-            // Keep the batches before the unreadable one.
-            Err(_) => break,
-        };
-        if read_bytes >= max_bytes {
-            break;
-        }
-
-        next = batch.last + 1;
-        read_bytes += bytes.len();
-        batches.push(FlushedBatch {
-            block: None,
-            base: batch.base,
-            last: batch.last,
-            max_timestamp_ms: batch.max_timestamp_ms,
-            appended_ms: batch.appended_ms,
-            bytes,
-            subjects: batch.subjects,
-        });
-    }
+    let next = read.last().map_or(end, |batch| batch.last + 1);
+    batches.extend(read);
     Ok(next)
 }
 

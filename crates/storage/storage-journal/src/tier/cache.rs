@@ -4,12 +4,13 @@
 //! failure stays for the retry interval, so that retries do not flood the store. Chunks that nobody
 //! has read yet are evicted last, and their size limits further prefetching.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use storage::Downloads;
 
 use super::download::{Chunk, ChunkKey, Downloader, ObjectRead};
@@ -25,6 +26,8 @@ const ENTRY_BYTES: u64 = 384;
 const UNREAD_LIFETIME: Duration = Duration::from_secs(10);
 /// The maximum number of threads that wait for the store. Further reads fail and are retried.
 const WAITING_MAX: usize = 64;
+/// The number of staged objects of which the cache remembers that it has had all.
+const WHOLE_OBJECTS_MAX: usize = 4_096;
 
 /// The reason for a download that no read waits for yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,6 +58,9 @@ struct Chunks {
     sequence: u64,
     bytes: u64,
     unread_bytes: u64,
+    /// The newest staged objects that were added or requested as a whole. The cache on the disk has
+    /// them after their chunks are evicted.
+    whole_objects: BTreeSet<u64>,
 }
 
 fn weight(chunk: &Chunk) -> u64 {
@@ -127,6 +133,28 @@ impl Chunks {
             self.remove(key);
         }
         true
+    }
+
+    /// Adds the missing chunks of a whole object, and returns them. They count as read, because the
+    /// readers of this node may never ask for most of them.
+    fn insert_whole(&mut self, id: u64, length: u64, limit: u64) -> Vec<Arc<Chunk>> {
+        self.whole_objects.insert(id);
+        if self.whole_objects.len() > WHOLE_OBJECTS_MAX {
+            self.whole_objects.pop_first();
+        }
+
+        let mut added = Vec::new();
+        let mut position = 0;
+        while position < length {
+            let chunk = self.get((id, position), Duration::MAX).unwrap_or_else(|| {
+                let chunk = self.insert(id, position..length, limit);
+                self.mark_read(chunk.key());
+                added.push(chunk.clone());
+                chunk
+            });
+            position = chunk.range.end;
+        }
+        added
     }
 
     /// Adds a chunk for the start of a range.
@@ -289,6 +317,32 @@ impl ChunkCache {
             }
         }
         true
+    }
+
+    /// Starts to download a whole object once, unless the downloads or the cache have no room.
+    pub(super) fn prefetch_whole(&self, object: &ObjectRead) {
+        let is_known = lock(&self.chunks).whole_objects.contains(&object.id);
+        if is_known
+            || object.info.length > self.limit / 2
+            || self.downloader.oldest_if_behind(self.limit / 2).is_some()
+        {
+            return;
+        }
+        let missing = lock(&self.chunks).insert_whole(object.id, object.info.length, self.limit);
+        self.downloader.submit(object, missing);
+    }
+
+    /// Adds an object that this node has in memory, unless it would displace most of the cache.
+    pub(super) fn add_whole(&self, id: u64, content: &[u8]) {
+        let length = content.len() as u64;
+        if length > self.limit / 2 {
+            return;
+        }
+        let missing = lock(&self.chunks).insert_whole(id, length, self.limit);
+        for chunk in missing {
+            let part = &content[chunk.range.start as usize..chunk.range.end as usize];
+            chunk.complete(Ok(Bytes::copy_from_slice(part)));
+        }
     }
 
     fn has_room(&self, purpose: Prefetch) -> bool {

@@ -113,7 +113,7 @@ impl Chunk {
         }
     }
 
-    fn complete(&self, result: Result<Bytes, ObjectError>) {
+    pub(super) fn complete(&self, result: Result<Bytes, ObjectError>) {
         let stored = self.content.set((result, Instant::now()));
         debug_assert!(stored.is_ok(), "only one request takes a chunk from the queue");
 

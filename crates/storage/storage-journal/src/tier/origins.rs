@@ -131,6 +131,10 @@ impl ObjectStore for FallbackStore {
         self.inner.put(name, content, done);
     }
 
+    fn put_cached(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        self.inner.put_cached(name, content, done);
+    }
+
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
         let store = self.clone();
         let copy = object.clone();

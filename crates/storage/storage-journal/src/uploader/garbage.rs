@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use storage::{Engine, EvictedRecords};
 
-use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, TierRowError};
+use crate::format::tier_rows::{self, ObjectExtent, ObjectRow, ObjectSource, TierRowError};
 use crate::read_state::ReadState;
 
 /// The number of objects, and the approximate number of their extents, that one step examines.
@@ -30,9 +30,13 @@ pub(crate) fn retire(read_state: &ReadState, engine: &dyn Engine, is_retiring: b
 
     let next = |from| ObjectRow::page(engine, from, 1).ok()?.pop();
     let is_live = |row: ObjectRow| {
-        row.link.is_none() && matches!(GarbageScan::examine(read_state, &row, 0, 0), Ok(None))
+        row.link.is_none()
+            && row.source != ObjectSource::Staging
+            && matches!(GarbageScan::examine(read_state, &row, 0, 0), Ok(None))
     };
-    is_retiring && std::iter::successors(next(0), |row| next(row.id + 1)).all(is_live)
+    is_retiring
+        && tier.staged.is_empty()
+        && std::iter::successors(next(0), |row| next(row.id + 1)).all(is_live)
 }
 
 /// What must be done with an object.
@@ -111,6 +115,10 @@ impl GarbageScan {
         // An object that has been released only waits for its deletion.
         if let Some(at_ms) = row.delete_at_ms {
             return Ok((is_retiring || now_ms >= at_ms).then_some(Verdict::Delete));
+        }
+        // No extent refers to a staged object, so it has a rule of its own for its release.
+        if row.source == ObjectSource::Staging {
+            return Ok(None);
         }
 
         let stale_for_ms = row.stale_since_ms.map_or(0, |since_ms| now_ms - since_ms);

@@ -1,13 +1,14 @@
-//! Builds an object in memory from the live records of data files or of another object.
+//! Builds an object in memory from the live records of a log or of another object.
 //!
 //! No local file is written, so uploads also work on a full disk.
 
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use hashbrown::HashMap;
-use storage::batch::BatchHeader;
+use storage::batch::{BatchHeader, Placeholder, is_placeholder};
 use storage::state::Extent;
 use storage::state::query::FetchError;
 use storage::{LogId, Offset, Op};
@@ -15,9 +16,9 @@ use storage::{LogId, Offset, Op};
 use crate::files::FileId;
 use crate::files::data_file::{DataFileKind, DataFileWriter, FlushedBatch};
 use crate::files::memory_file::MemoryFile;
-use crate::format::tier_rows::{ObjectExtent, ObjectRow};
+use crate::format::tier_rows::{ObjectExtent, ObjectRow, ObjectSource};
 use crate::maintenance::{flush, merge};
-use crate::read_state::{ReadState, object_extents};
+use crate::read_state::{ReadState, StoredPart, object_extents};
 use crate::tier::{ObjectTier, PendingRange, Prefetch};
 
 /// The number of bytes per read.
@@ -26,15 +27,6 @@ pub(super) const READ_BYTES: usize = 1 << 20;
 const EXTENT_OVERHEAD_BYTES: u64 = 8 << 10;
 /// The maximum number of lookups after merges have moved an extent.
 pub(super) const MOVES_MAX: u32 = 20;
-
-/// The source of the records of a new object.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ObjectSource {
-    /// They are uploaded for the first time.
-    DataFiles,
-    /// They replace extents of other objects.
-    Rewrite,
-}
 
 /// An object and the rows that describe it.
 #[derive(Debug)]
@@ -69,6 +61,75 @@ pub(super) fn failed(error: FetchError) -> io::Error {
     }
 }
 
+/// Reads the first batches in `offsets` as they are stored, from a data file or from the WAL, and
+/// advances `offsets` past any gap before them. Returns `None` if this replica has no further batch
+/// in the range, or has yet to receive the next one.
+pub(super) fn read_stored(
+    read_state: &ReadState,
+    log: LogId,
+    offsets: &mut Range<Offset>,
+) -> io::Result<Option<Vec<FlushedBatch>>> {
+    let mut moves = 0;
+    while !offsets.is_empty() {
+        let reader = read_state.reader(log);
+        let (extent, read) = match read_state.locate(log, offsets.clone()) {
+            StoredPart::Extent(extent) if extent.base >= offsets.end || extent.is_missing() => {
+                break;
+            }
+            // Its records are in the object tier already.
+            StoredPart::Extent(extent) if extent.is_evicted() => (Some(extent), Ok(Vec::new())),
+            StoredPart::Extent(extent) => {
+                (Some(extent), reader.extents().read_batches(&extent, offsets.start, READ_BYTES))
+            }
+            StoredPart::Wal(batches) => (None, reader.read_unflushed(batches, READ_BYTES)),
+        };
+
+        // Fail if the read has skipped damaged records. Other replicas can have them intact, and
+        // would evict them if an object claimed to cover their offsets.
+        if reader.into_skipped().next().is_some() {
+            return Err(io::Error::other("a data file or the WAL is damaged"));
+        }
+        let mut batches = match read {
+            // A flush or a merge has moved the records, so they are looked up again.
+            Err(FetchError::Moved) if moves < MOVES_MAX => {
+                moves += 1;
+                continue;
+            }
+            read => read.map_err(failed)?,
+        };
+
+        batches.retain(|batch| batch.base < offsets.end);
+        if !batches.is_empty() {
+            return Ok(Some(batches));
+        }
+        offsets.start = extent.map_or(offsets.end, |extent| extent.last + 1);
+    }
+    Ok(None)
+}
+
+/// Replaces the placeholders among stored batches. Returns `None` if the first live batch is in a
+/// lost object.
+fn without_placeholders(
+    read_state: &ReadState,
+    log: LogId,
+    mut batches: Vec<FlushedBatch>,
+) -> io::Result<Option<Vec<FlushedBatch>>> {
+    let placeholders = batches.iter().filter_map(|batch| Placeholder::decode(&batch.bytes));
+    let objects: Vec<u64> = placeholders.map(|it| it.records.batch.object).collect();
+    if objects.is_empty() {
+        return Ok(Some(batches));
+    }
+
+    // A compressed block with placeholders is of no use for the pack.
+    batches.iter_mut().for_each(|batch| batch.block = None);
+    let is_lost = |id: &u64| read_state.tier().is_some_and(|tier| tier.lost().contains(*id));
+    match read_state.reader(log).placeholders().replace_in(&mut batches, |it| &mut it.bytes) {
+        Ok(()) => Ok(Some(batches)),
+        Err(_) if objects.iter().any(is_lost) => Ok(None),
+        Err(error) => Err(failed(error)),
+    }
+}
+
 impl ObjectBuilder {
     pub(super) fn new(read_state: Arc<ReadState>, id: u64) -> Self {
         let id = FileId(id);
@@ -84,8 +145,8 @@ impl ObjectBuilder {
         *self.file.content() = buffer;
     }
 
-    /// Copies records from data files and advances `range`. Returns `true` if the range is
-    /// complete, and `false` if the object has reached `max_bytes` first.
+    /// Copies records from the log and advances `range`. Returns `true` if the range is complete or
+    /// cannot be continued now, and `false` if the object has reached `max_bytes` first.
     pub(super) fn copy_local(
         &mut self,
         range: &mut PendingRange,
@@ -98,40 +159,15 @@ impl ObjectBuilder {
 
         let PendingRange { log, offsets } = range;
         let read_state = self.read_state.clone();
-        let mut moves = 0;
-        while !offsets.is_empty() {
-            let extent = read_state.state().extent_from(*log, offsets.start);
-            let Some(extent) = extent.filter(|extent| extent.base < offsets.end) else { break };
-            if extent.is_evicted() {
-                // Its records are in the object tier already.
-                offsets.start = extent.last + 1;
-                continue;
-            }
-
-            let reader = read_state.reader(*log);
-            let read = reader.extents().read_batches(&extent, offsets.start, READ_BYTES);
-            // Fail if the read has skipped damaged records. Other replicas can have them intact,
-            // and would evict them if an object claimed to cover their offsets.
-            if reader.into_skipped().next().is_some() {
-                return Err(io::Error::other("a data file is damaged"));
-            }
-            let batches = match read {
-                // A merge of data files has moved the extent, so it is looked up again.
-                Err(FetchError::Moved) if moves < MOVES_MAX => {
-                    moves += 1;
-                    continue;
-                }
-                read => read.map_err(failed)?,
-            };
-
+        while let Some(stored) = read_stored(&read_state, *log, offsets)? {
+            let stored_end = stored.last().map_or(offsets.end, |batch| batch.last + 1);
+            // The log waits for the return or the purge of a lost object, and the others continue.
+            let Some(batches) = without_placeholders(&read_state, *log, stored)? else { break };
             if batches.is_empty() {
-                // The extent has nothing more to copy, so continue after it.
-                offsets.start = extent.last + 1;
+                offsets.start = stored_end;
             }
+
             for batch in &batches {
-                if batch.base >= offsets.end {
-                    return Ok(true);
-                }
                 if self.writer.bytes() >= max_bytes {
                     return Ok(false);
                 }
@@ -197,7 +233,8 @@ impl ObjectBuilder {
         let max_bytes = READ_BYTES.min(found.extent.bytes as usize);
         let mut batches = reader.extents().read_batches(&extent, from, max_bytes).ok()?;
         batches.retain(|batch| batch.last <= found.extent.last);
-        Some(batches).filter(|batches| !batches.is_empty())
+        let is_copy = !batches.iter().any(|batch| is_placeholder(&batch.bytes));
+        Some(batches).filter(|batches| is_copy && !batches.is_empty())
     }
 
     fn copy_object(&mut self, found: &ObjectExtent) -> io::Result<()> {
@@ -221,6 +258,7 @@ impl ObjectBuilder {
 
     /// Adds the live records of a batch, if it has any.
     pub(super) fn push(&mut self, log: LogId, batch: &FlushedBatch) -> io::Result<()> {
+        assert!(!is_placeholder(&batch.bytes), "a pack must have the records themselves");
         let Some(bytes) = merge::live_part(&self.read_state, log, batch) else { return Ok(()) };
         let header = BatchHeader::decode(&bytes).map_err(io::Error::other)?;
         *self.copied.entry(log).or_default() += u64::from(header.count);
@@ -258,7 +296,7 @@ impl ObjectBuilder {
             length,
             delete_at_ms: None,
             stale_since_ms: None,
-            is_rewritten: source == ObjectSource::Rewrite,
+            source,
             extents: keys,
         };
         Ok(Some(BuiltObject { content, row, extents: extents.collect() }))

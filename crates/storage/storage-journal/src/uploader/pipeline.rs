@@ -17,9 +17,9 @@ use std::time::Instant;
 
 use storage::{Op, SubmitError};
 
-use super::object::{BuiltObject, ObjectSource};
+use super::object::BuiltObject;
 use super::{CommitResult, UploadError, Uploader, WRITE_EXTENTS_MAX, submit};
-use crate::format::tier_rows::{self, TierEpoch};
+use crate::format::tier_rows::{self, ObjectSource, TierEpoch};
 use crate::objects::{ObjectError, PendingRequest};
 
 /// The number of ids that are reserved ahead, as a multiple of the concurrency of uploads.

@@ -5,13 +5,15 @@
 //!
 //! An object is *lost* if it is missing or unreadable. An *extent* is a range of one log in it.
 
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use storage::{Engine, LogId, Offset, SubmitError};
 
 use super::commit;
 use super::salvage::DamagedObject;
-use crate::format::tier_rows::{ObjectExtent, ObjectRow, TierEpoch};
+use super::staged::unreadable_offsets;
+use crate::format::tier_rows::{ObjectExtent, ObjectRow, ObjectSource, TierEpoch};
 use crate::read_state::{ReadState, object_extents};
 
 /// See [`Engine::purge_lost`].
@@ -65,6 +67,17 @@ fn purge_objects(
 
     let mut purged = 0;
     for (id, offsets) in tier.lost().records_of(log) {
+        let Some(row) = ObjectRow::get(engine, id) else { continue };
+        if row.source == ObjectSource::Staging {
+            if offsets.end <= below {
+                let records = purge_staged(read_state, engine, epoch, &row, log, &offsets)?;
+                tier.lost().remove_records(id, &(log, offsets));
+                tier.purged_records.fetch_add(records, Ordering::Relaxed);
+                purged += records;
+            }
+            continue;
+        }
+
         // Skip the loss if the uploader has since removed or replaced the extent or its object, or
         // if the extent is not entirely below the limit.
         let stored = object_extents(&read_state.state(), log, offsets.start).flatten().next();
@@ -72,13 +85,9 @@ fn purge_objects(
         if stored.extent.file != id || stored.extent.last >= below {
             continue;
         }
-        let Some(row) = ObjectRow::get(engine, id) else { continue };
 
         let object = DamagedObject::new(tier, epoch, &row);
-        let salvaged = object.salvage(read_state, &stored).map_err(|error| {
-            tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
-            SubmitError::Busy
-        })?;
+        let salvaged = object.salvage(read_state, &stored).map_err(|it| test_failed(log, &it))?;
         // Do not purge an extent with readable records, and no longer report it as lost. `None`
         // means that the WAL still has some of them.
         let has_readable_records = salvaged.is_none_or(|salvaged| !salvaged.runs.is_empty());
@@ -93,6 +102,38 @@ fn purge_objects(
         purged += records;
     }
     Ok(purged)
+}
+
+fn test_failed(log: LogId, error: &std::io::Error) -> SubmitError {
+    tracing::warn!(log = log.0, "failed to test lost records before their purge: {error}");
+    SubmitError::Busy
+}
+
+/// Commits the removal of the records in `offsets` that a lost staged object still cannot provide.
+/// Returns their number.
+fn purge_staged(
+    read_state: &ReadState,
+    engine: &dyn Engine,
+    epoch: TierEpoch,
+    row: &ObjectRow,
+    log: LogId,
+    offsets: &Range<Offset>,
+) -> Result<u64, SubmitError> {
+    let unreadable = unreadable_offsets(read_state, epoch, row, log, offsets.end - 1);
+    let unreadable = unreadable.map_err(|error| test_failed(log, &error))?;
+    let ranges = storage::ranges::intersect(&unreadable, std::slice::from_ref(offsets));
+    if ranges.is_empty() {
+        return Ok(0);
+    }
+
+    let state = read_state.state();
+    let records = ranges.iter().map(|range| state.live_in(log, range.start, range.end - 1)).sum();
+    let ops = state.give_up_ops(log, ranges.clone());
+    drop(state);
+    commit(engine, ops)?;
+
+    tracing::warn!(log = log.0, ?ranges, "purged {records} records of a lost staged object");
+    Ok(records)
 }
 
 /// Commits the removal of a lost extent and its records. Returns the number of live ones.

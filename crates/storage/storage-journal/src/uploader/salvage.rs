@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use storage::Offset;
+use storage::batch::is_placeholder;
 use storage::state::Extent;
 use storage::state::query::FetchError;
 
@@ -200,6 +201,11 @@ fn read_from_disk(
             }
         }
         from = extent.last + 1;
+    }
+
+    // A placeholder is no copy of its records.
+    for (_, staged) in batches.extract_if(.., |_, batch| is_placeholder(&batch.bytes)) {
+        missing_on_disk.0.borrow_mut().push(staged.base..staged.last + 1);
     }
     Ok(true)
 }

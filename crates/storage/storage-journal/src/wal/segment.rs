@@ -34,7 +34,7 @@ pub const FIRST_GROUP: u64 = 8192;
 const COPY_BYTES: usize = 4096;
 const MAGIC: &[u8; 8] = b"RMQSEGMT";
 /// The lower formats are those of the development builds before version 0.1.0.
-const FORMAT: u16 = 7;
+const FORMAT: u16 = 8;
 /// The feature flag of a WAL that is the log of a replica.
 const INCOMPAT_REPLICATED: u32 = 1 << 1;
 /// Features that a reader must know.

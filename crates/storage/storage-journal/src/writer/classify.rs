@@ -6,6 +6,7 @@
 //! counts per hash slot. A hash collision only prevents an overtake.
 
 use bytes::Bytes;
+use hashbrown::HashSet;
 use storage::{Append, Body, LogId, Op, WriteBatch, WriteMode};
 
 use crate::format::tier_rows;
@@ -102,6 +103,7 @@ impl WriteClass {
                 | Op::ExpireProducers { .. }
                 | Op::NoteSkipped { .. }
                 | Op::UseReserve
+                | Op::Staged(_)
                 | Op::CountRemovals(_) => OpClass::lazy_control(0),
             };
 
@@ -166,7 +168,8 @@ enum ConflictKey<'a> {
 }
 
 impl ConflictKey<'_> {
-    fn slot(self) -> usize {
+    /// Returns a number that two keys rarely share. If they do, that only prevents an overtake.
+    fn number(self) -> u64 {
         let (salt, number) = match self {
             Self::Log(log) => (1, log.0),
             Self::Bounds(log) => (2, log.0),
@@ -177,10 +180,33 @@ impl ConflictKey<'_> {
                 (5, hash.into())
             }
         };
+        number ^ salt << 59
+    }
 
+    fn slot(self) -> usize {
         // This is Fibonacci hashing: the top 11 bits of the product select the slot.
-        let mixed = (number ^ salt << 59).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let mixed = self.number().wrapping_mul(0x9e37_79b9_7f4a_7c15);
         usize::try_from(mixed >> 53).unwrap_or_default() % SLOTS
+    }
+}
+
+/// The conflict keys of writes that wait for an upload. These are too many for the slots of a
+/// [`ConflictSet`], and every false conflict costs their upload.
+#[derive(Debug, Default)]
+pub(crate) struct ExactConflictSet(HashSet<u64>);
+
+impl ExactConflictSet {
+    pub(crate) fn add(&mut self, write: &WriteBatch) {
+        for_each_conflict_key(write, |conflict_key| {
+            self.0.insert(conflict_key.number());
+        });
+    }
+
+    /// Returns `true` if a write of any class must not overtake the added ones.
+    pub(crate) fn conflicts_with(&self, write: &WriteBatch) -> bool {
+        let is_barrier = write.ops.is_empty();
+        let is_touched = |conflict_key: ConflictKey<'_>| self.0.contains(&conflict_key.number());
+        is_barrier || write.ops.iter().any(|op| depends_on(op, is_touched))
     }
 }
 
@@ -214,37 +240,52 @@ impl ConflictSet {
         let is_touched = |conflict_key: ConflictKey<'_>| {
             self.counts.get(conflict_key.slot()).is_none_or(|count| *count > 0)
         };
-        write.ops.iter().any(|op| match op {
-            // Earlier appends to the log must be applied first.
-            Op::DropLog(log)
-            | Op::Trim { log, .. }
-            | Op::Delete { log, .. }
-            | Op::SetSizes { log, .. }
-            | Op::ExpireProducers { log, .. }
-            | Op::NoteSkipped { log, .. }
-            | Op::CountSubjects { log, .. } => is_touched(ConflictKey::Log(*log)),
-            // The next operations may overtake appends. `Bounds` is touched only by writes that
-            // create or drop the log, or change which of its offsets are visible.
-            Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
-                is_touched(ConflictKey::Bounds(*log))
-            }
-            Op::UpdateRefs { queue, .. } => {
-                is_touched(ConflictKey::Bounds(*queue))
-                    || is_touched(ConflictKey::References(*queue))
-            }
-            Op::Cursor { name, log, .. } => {
-                is_touched(ConflictKey::Bounds(*log)) || is_touched(ConflictKey::Cursor(name, *log))
-            }
-            Op::Remove { table, key } => is_touched(ConflictKey::Row(table, key)),
-            Op::UseReserve | Op::CountRemovals(_) => false,
-            Op::CreateLog { .. }
-            | Op::Advance { .. }
-            | Op::SetRetention { .. }
-            | Op::Import { .. }
-            | Op::Append(_)
-            | Op::Put { .. }
-            | Op::PutEnd { .. } => true,
-        })
+        // Rows, policies and records keep their order with all data, also as control writes.
+        let adds_data =
+            |op: &Op| matches!(op, Op::Append(_) | Op::Put { .. } | Op::SetRetention { .. });
+        write.ops.iter().any(|op| adds_data(op) || depends_on(op, is_touched))
+    }
+}
+
+/// Returns `true` if the result of an operation depends on its order with the writes whose keys
+/// `is_touched` knows.
+#[inline]
+fn depends_on(op: &Op, is_touched: impl Fn(ConflictKey<'_>) -> bool) -> bool {
+    match op {
+        Op::Append(append) => {
+            is_touched(ConflictKey::Log(append.log))
+                || append.targets.iter().any(|target| is_touched(ConflictKey::Log(target.queue)))
+        }
+        // Earlier appends to the log must be applied first.
+        Op::CreateLog { log, .. }
+        | Op::SetRetention { log, .. }
+        | Op::Import { log, .. }
+        | Op::Advance { log, .. }
+        | Op::DropLog(log)
+        | Op::Trim { log, .. }
+        | Op::Delete { log, .. }
+        | Op::SetSizes { log, .. }
+        | Op::ExpireProducers { log, .. }
+        | Op::NoteSkipped { log, .. }
+        | Op::CountSubjects { log, .. } => is_touched(ConflictKey::Log(*log)),
+        Op::PutEnd { log, table, key } => {
+            is_touched(ConflictKey::Log(*log)) || is_touched(ConflictKey::Row(table, key))
+        }
+        // The next operations may overtake appends. `Bounds` is touched only by writes that create
+        // or drop the log, or change which of its offsets are visible.
+        Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
+            is_touched(ConflictKey::Bounds(*log))
+        }
+        Op::UpdateRefs { queue, .. } => {
+            is_touched(ConflictKey::Bounds(*queue)) || is_touched(ConflictKey::References(*queue))
+        }
+        Op::Cursor { name, log, .. } => {
+            is_touched(ConflictKey::Bounds(*log)) || is_touched(ConflictKey::Cursor(name, *log))
+        }
+        Op::Put { table, key, .. } | Op::Remove { table, key } => {
+            is_touched(ConflictKey::Row(table, key))
+        }
+        Op::UseReserve | Op::CountRemovals(_) | Op::Staged(_) => false,
     }
 }
 
@@ -285,7 +326,7 @@ fn for_each_conflict_key(write: &WriteBatch, mut touch: impl FnMut(ConflictKey<'
             | Op::Remove { table, key } => {
                 touch(ConflictKey::Row(table, key));
             }
-            Op::UseReserve | Op::CountRemovals(_) => {}
+            Op::UseReserve | Op::CountRemovals(_) | Op::Staged(_) => {}
         }
     }
 }

@@ -1,13 +1,14 @@
 //! Encodes the steps of a write plan as the frames of a group.
 
-use storage::WriteMode;
 use storage::state::mutation::{Mutation, Payload};
-use storage::state::planner::PlanStep;
+use storage::state::planner::{Plan, PlanStep};
+use storage::{Op, WriteMode};
 
 use crate::format::entry;
 use crate::format::frame::{FrameError, FrameKind};
 use crate::format::group::GroupBuilder;
-use crate::read_state::CommittedBatch;
+use crate::format::tier_rows::ObjectRow;
+use crate::read_state::{CommittedBatch, ReadState};
 
 /// The size in bytes at which a new META frame is started.
 const META_BYTES: usize = 1 << 20;
@@ -20,6 +21,24 @@ pub(crate) struct EncodedStep {
     pub(crate) step: PlanStep,
     pub(crate) start: usize,
     pub(crate) length: usize,
+}
+
+/// Adds the rows of the staged objects that the placeholders of a plan name, so that no state has a
+/// placeholder without the row of its object (ADR 176).
+#[inline]
+pub(crate) fn add_staged_rows(plan: &mut Plan, read_state: &ReadState) {
+    if plan.placeholders.is_empty() {
+        return;
+    }
+
+    let tier = read_state.tier().expect("only an engine with an object tier stages batches");
+    for object in tier.staged.note_planned(&plan.placeholders) {
+        let Op::Put { table, key, value } = ObjectRow::staged(object).put() else {
+            unreachable!("a row is stored with `Op::Put`");
+        };
+        let row = Mutation::Row { table: table.into(), key, value: Some(value) };
+        plan.steps.push(PlanStep::Mutation(row));
+    }
 }
 
 /// Estimates the length of the frames for `steps`. The estimate is usually a little too high.

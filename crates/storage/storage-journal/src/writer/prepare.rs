@@ -15,10 +15,15 @@ const BUILT_BYTES_MAX: usize = 1 << 20;
 
 /// Encodes the long lists of records in a write, and makes the copies that the tail cache will keep.
 pub(super) fn prepare(write: &mut WriteBatch, read_state: &ReadState) {
+    // The planner joins staged records as the object has them, and the cache gets a placeholder.
+    let mut is_staged = false;
     for op in &mut write.ops {
-        if let Op::Append(append) = op {
+        if let Op::Append(append) = op
+            && !is_staged
+        {
             prepare_append(append, read_state);
         }
+        is_staged = matches!(op, Op::Staged(_));
     }
 }
 

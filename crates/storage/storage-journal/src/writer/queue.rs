@@ -50,6 +50,15 @@ enum Overtake {
     Always,
 }
 
+/// The treatment of a write at the size limit of the queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    /// It fails with [`SubmitError::Busy`].
+    Limited,
+    /// It is queued nevertheless, because it has waited for an upload within another limit.
+    Exempt,
+}
+
 /// The writes that the next group may contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Selection {
@@ -74,6 +83,7 @@ struct QueuedWrite {
     write: WriteBatch,
     done: CommitCallback,
     class: WriteClass,
+    admission: Admission,
     /// The arrival order across both queues.
     sequence: u64,
 }
@@ -81,7 +91,7 @@ struct QueuedWrite {
 impl QueuedWrite {
     fn new(write: WriteBatch, done: CommitCallback) -> Self {
         let class = WriteClass::of(&write);
-        Self { write, done, class, sequence: 0 }
+        Self { write, done, class, admission: Admission::Limited, sequence: 0 }
     }
 }
 
@@ -228,8 +238,9 @@ impl WriteQueue {
     }
 
     /// Queues a write, or fails it immediately if the disk is full or the WAL is poisoned.
-    pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback) {
+    pub(crate) fn submit(&self, write: WriteBatch, done: CommitCallback, admission: Admission) {
         let mut waiting = QueuedWrite::new(write, done);
+        waiting.admission = admission;
         prepare(&mut waiting.write, &self.read_state);
 
         match self.status.health_state.health() {
@@ -261,7 +272,9 @@ impl WriteQueue {
 
         let data_limit = self.options.max_pending_bytes;
         let limit = if class.control { data_limit / CONTROL_SHARE } else { data_limit };
-        if !queues.reserve(class, limit) {
+        if waiting.admission == Admission::Exempt {
+            queues.reserve_exempt(class);
+        } else if !queues.reserve(class, limit) {
             drop(queues);
             Metrics::count(&self.status.metrics.rejected_busy);
             (waiting.done)(Err(SubmitError::Busy));
@@ -664,6 +677,16 @@ impl Queues {
             self.large_bytes = class.bytes;
         }
         true
+    }
+
+    /// Reserves queue capacity for a write that must neither fail nor make others fail.
+    fn reserve_exempt(&mut self, class: WriteClass) {
+        if class.control {
+            self.control_bytes += class.bytes;
+            return;
+        }
+        self.large_bytes = self.large_bytes.min(self.data_bytes) + class.bytes;
+        self.data_bytes += class.bytes;
     }
 
     /// Releases the queue capacity of completed writes.

@@ -34,7 +34,6 @@ pub(crate) fn replay(
     state: &mut State<BatchLocation>,
     group: &RecoveredGroup,
 ) -> Result<(), String> {
-    let segment = u32::try_from(group.segment).map_err(|error| error.to_string())?;
     // If the checkpoint covers this group, restore only the WAL locations of its batches. The
     // checkpoint has all its other effects.
     let is_checkpointed = state.is_checkpointed(group.lsn);
@@ -45,7 +44,7 @@ pub(crate) fn replay(
             FrameKind::Data => {
                 let meta: BatchMeta =
                     entry::batch(frame, group.clock_ms).map_err(|e| e.to_string())?;
-                let location = locate(segment, group, frame)?;
+                let location = locate(&meta, group, frame)?;
                 if is_checkpointed {
                     state.restore_batch_location(&meta, location);
                 } else {
@@ -73,11 +72,16 @@ pub(crate) fn replay(
 }
 
 /// Returns the WAL location of a frame of a group.
-fn locate(segment: u32, group: &RecoveredGroup, frame: &Frame) -> Result<BatchLocation, String> {
-    let position = u32::try_from(group.position + frame.at as u64);
-    let position = position.map_err(|error| error.to_string())?;
+fn locate(
+    meta: &BatchMeta,
+    group: &RecoveredGroup,
+    frame: &Frame,
+) -> Result<BatchLocation, String> {
+    let position = group.position + frame.at as u64;
+    let numbers = 1..=u64::from(u32::MAX);
+    if !numbers.contains(&group.segment) || !numbers.contains(&position) {
+        return Err(format!("segment {} cannot have a frame at byte {position}", group.segment));
+    }
     // Include the padding, as the writer did when it recorded the location.
-    let length = u32::try_from(padded(frame.length));
-    let length = length.map_err(|error| error.to_string())?;
-    Ok(BatchLocation::Disk { segment, position, length })
+    Ok(BatchLocation::of_frame(meta, group.segment, position, padded(frame.length)))
 }

@@ -18,6 +18,11 @@ pub struct BuiltRecords {
 }
 
 impl BuiltRecords {
+    /// Returns the encoded batch, whose base offset is 0.
+    pub fn batch(&self) -> &Bytes {
+        &self.batch
+    }
+
     /// Returns the size of the batch in bytes.
     pub fn bytes(&self) -> usize {
         self.batch.len()

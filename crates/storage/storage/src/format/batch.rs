@@ -6,7 +6,7 @@
 //!
 //! Attribute bits 0 to 2 are the codec, 3 is log append time, 4 transactional, 5 control and 6 delete
 //! horizon. Bit 7 is a RobustMQ extension: it marks a batch that the broker built, whose `robust.`
-//! headers can be trusted. Clients must not set bit 3 or bits 5 to 15.
+//! headers can be trusted. Bit 8 marks a [`Placeholder`]. Clients must not set bit 3 or bits 5 to 15.
 
 use std::ops::RangeInclusive;
 
@@ -22,6 +22,7 @@ use crate::transaction::BatchKind;
 
 mod build;
 mod iter;
+mod placeholder;
 
 pub(crate) use build::as_broker_built;
 pub use build::{
@@ -34,6 +35,7 @@ pub use iter::{
     records_within, tails, tails_within,
 };
 pub use model::batch_header::HEADER_BYTES;
+pub use placeholder::{Placeholder, is_placeholder, staged_bytes};
 
 /// The attribute bit that marks a batch built by the broker.
 pub const BROKER_BUILT: i16 = 0x80;

@@ -50,13 +50,14 @@ impl<P: Location> Log<P> {
         let mut extents: Vec<Extent> = Vec::new();
         for batch in self.index.from(0) {
             let bytes = u32::try_from(batch.location.bytes()).expect("a batch is below 4 GiB");
+            let stored_bytes = bytes.min(batch.location.stored_bytes() as u32);
             if let Some(extent) = extents.last_mut()
                 && extent.bytes < UNFLUSHED_BYTES_MAX
                 && self.hides_all(extent.last + 1..batch.base)
             {
                 extent.last = batch.last;
                 extent.bytes += bytes;
-                extent.compressed_bytes += bytes;
+                extent.compressed_bytes += stored_bytes;
                 extent.max_timestamp_ms = extent.max_timestamp_ms.max(batch.max_timestamp_ms);
                 extent.appended_ms = extent.appended_ms.max(batch.appended_ms);
                 continue;
@@ -68,7 +69,7 @@ impl<P: Location> Log<P> {
                 file: Extent::UNFLUSHED,
                 section: (0, 0),
                 bytes,
-                compressed_bytes: bytes,
+                compressed_bytes: stored_bytes,
                 max_timestamp_ms: batch.max_timestamp_ms,
                 appended_ms: batch.appended_ms,
             });

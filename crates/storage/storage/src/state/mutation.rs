@@ -166,6 +166,8 @@ pub struct BatchMeta {
     pub appended_ms: i64,
     /// `true` if the batch was first appended in another engine, so that it is older than its group.
     pub is_copy: bool,
+    /// The size of the real batch if the stored one is a placeholder, and otherwise 0.
+    pub staged_bytes: u32,
     /// The subjects of the records.
     pub subjects: Subjects,
     /// The queue references to its records.

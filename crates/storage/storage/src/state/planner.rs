@@ -33,11 +33,16 @@ use crate::engine::{
 use crate::format::batch::{self, BatchHeader, EncodedRecord};
 use crate::removals::{RemovalCounts, RemovalReason};
 use crate::sizes::{self, SizeRun};
+use crate::staging::StagedRecords;
 
 mod epochs;
 mod import;
 mod op_limits;
+mod staged;
 mod validation;
+
+pub use self::staged::PlannedPlaceholder;
+use self::staged::StagedRun;
 
 /// Maximum size of one write in bytes. It must fit a large message and a second copy as the
 /// retained message.
@@ -85,6 +90,8 @@ pub struct Plan {
     pub sync: bool,
     /// The records that retention removes in the group.
     pub removals: RemovalCounts,
+    /// The placeholders among the batches.
+    pub placeholders: Vec<PlannedPlaceholder>,
 }
 
 /// Turns the writes of one commit group into a [`Plan`].
@@ -111,6 +118,8 @@ pub struct Planner<'a, P> {
     /// The usage of the logs that discard new records. Appends update an entry, and the other
     /// changes of a log remove it.
     pub(super) usage: RefCell<HashMap<LogId, Usage>>,
+    /// The place of the records of the next append, from [`Op::Staged`].
+    staged: Option<StagedRecords>,
     pub(super) plan: Plan,
 }
 
@@ -163,6 +172,7 @@ struct OpenBatch {
     bytes: usize,
     volatile: bool,
     compress: bool,
+    staged: Option<StagedRun>,
 }
 
 impl OpenBatch {
@@ -201,6 +211,7 @@ impl<'a, P: Location> Planner<'a, P> {
             referenced_queues: HashSet::new(),
             planned_subjects: HashMap::new(),
             usage: RefCell::default(),
+            staged: None,
             plan: Plan::default(),
         }
     }
@@ -254,6 +265,7 @@ impl<'a, P: Location> Planner<'a, P> {
         for op in write.ops {
             match op {
                 Op::Append(append) => appended.push(self.append_with_rules(append, mode)),
+                Op::Staged(place) => self.staged = Some(place),
                 Op::CreateLog { log, mode, first } => self.create(log, mode, first),
                 Op::SetRetention { log, policy } => self.set_policy(log, policy),
                 Op::SetSizes { log, runs } => self.set_sizes(log, runs),
@@ -307,6 +319,7 @@ impl<'a, P: Location> Planner<'a, P> {
                 Op::Remove { table, key } => self.push_row(table, key, None),
             }
         }
+        debug_assert!(self.staged.is_none(), "`Op::Staged` precedes an append");
         Ok(Committed { appended })
     }
 
@@ -554,6 +567,10 @@ impl<'a, P: Location> Planner<'a, P> {
 
     /// Plans an append without its rules. `mode` is the effective mode of the write.
     fn append(&mut self, append: Append, mode: WriteMode) -> Appended {
+        if let Some(place) = self.staged.take() {
+            return self.append_staged(append, mode, place);
+        }
+
         let Append { log, body, targets, dedup_id, .. } = append;
         let PendingLog { row, is_in_epoch, .. } = *self.pending_log_mut(log);
         // The first append to a log after a start of the engine begins a new epoch (ADR 111).
@@ -685,6 +702,7 @@ impl<'a, P: Location> Planner<'a, P> {
             max_timestamp_ms: header.max_timestamp_ms.max(header.base_timestamp_ms),
             appended_ms: self.clock_ms,
             is_copy: false,
+            staged_bytes: 0,
             subjects: Subjects::One(subject),
             targets,
             producer,
@@ -729,6 +747,7 @@ impl<'a, P: Location> Planner<'a, P> {
             max_timestamp_ms,
             appended_ms: self.clock_ms,
             is_copy: false,
+            staged_bytes: 0,
             subjects,
             targets: references,
             producer: None,
@@ -884,6 +903,7 @@ impl<'a, P: Location> Planner<'a, P> {
         let last = last_record.offset;
         debug_assert_eq!(last - base + 1, records.len() as u64, "a batch has no offset gaps");
 
+        let staged = open_batch.placeholder_parts();
         let times = records.iter().map(|record| record.timestamp_ms);
         let subjects = Subjects::from_each(open_batch.subjects);
         let meta = BatchMeta {
@@ -893,6 +913,7 @@ impl<'a, P: Location> Planner<'a, P> {
             max_timestamp_ms: times.max().unwrap_or_default(),
             appended_ms: self.clock_ms,
             is_copy: false,
+            staged_bytes: 0,
             subjects,
             targets: open_batch.targets,
             producer: None,
@@ -904,10 +925,13 @@ impl<'a, P: Location> Planner<'a, P> {
         let mut payload = Payload::Records(open_batch.records);
         // Do not compress an oversized batch, because that would delay all writes. A compressed
         // batch is already encoded, so it is stored like that of a client.
-        if open_batch.compress && open_batch.bytes <= 2 * OPEN_BATCH_BYTES_MAX {
+        if open_batch.compress && staged.is_none() && open_batch.bytes <= 2 * OPEN_BATCH_BYTES_MAX {
             payload = Payload::Client(batch::compressed(payload.to_bytes(meta.base)));
         }
         self.plan.steps.push(PlanStep::Batch { meta, payload, volatile: open_batch.volatile });
+        if let Some((place, batch_bytes)) = staged {
+            self.replace_last_payload(place, batch_bytes);
+        }
     }
 }
 

@@ -318,7 +318,7 @@ impl Model {
             Op::Import { .. } => return Err(SubmitError::Bound("the model copies no logs")),
             // The model keeps no skipped offsets, but the log must exist.
             Op::NoteSkipped { log, .. } => _ = self.log(*log)?,
-            Op::UseReserve | Op::CountRemovals(_) => {}
+            Op::UseReserve | Op::Staged(_) | Op::CountRemovals(_) => {}
         }
         Ok(())
     }
@@ -543,6 +543,7 @@ impl Model {
             | Op::ExpireProducers { .. }
             | Op::NoteSkipped { .. }
             | Op::Import { .. }
+            | Op::Staged(_)
             | Op::CountRemovals(_)
             | Op::SetRetention { .. }
             | Op::UpdateRefs { .. }

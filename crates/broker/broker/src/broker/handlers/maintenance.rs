@@ -446,6 +446,7 @@ fn estimated_size(op: &Op) -> usize {
         | Op::Remove { .. }
         | Op::ExpireProducers { .. }
         | Op::NoteSkipped { .. }
+        | Op::Staged(_)
         | Op::CountRemovals(_)
         | Op::UseReserve => 128,
         Op::Import { part, .. } => part.bytes(),

@@ -118,6 +118,7 @@ impl FaultyEngine {
                 | Op::ExpireProducers { .. }
                 | Op::NoteSkipped { .. }
                 | Op::Import { .. }
+                | Op::Staged(_)
                 | Op::CountRemovals(_)
                 | Op::Cursor { .. }
                 | Op::Remove { .. }

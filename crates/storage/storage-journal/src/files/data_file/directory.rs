@@ -7,7 +7,7 @@ use storage::LogId;
 use super::ExtentMeta;
 
 /// The size of an entry without its subject.
-const ENTRY_BYTES: usize = 88;
+const ENTRY_BYTES: usize = 96;
 /// The subject length that marks an extent with several subjects.
 const SEVERAL_SUBJECTS: u32 = u32::MAX;
 
@@ -17,6 +17,7 @@ pub(super) fn put_extent(out: &mut Vec<u8>, extent: &ExtentMeta) {
         out.put_u64_le(number);
     }
     out.put_u64_le(extent.compressed_bytes);
+    out.put_u64_le(extent.staged_bytes);
     for clock in [extent.max_timestamp_ms, extent.appended_ms, extent.oldest_appended_ms] {
         out.put_i64_le(clock);
     }
@@ -62,6 +63,7 @@ fn extent(bytes: &mut Bytes) -> Option<ExtentMeta> {
         records: bytes.get_u64_le(),
         bytes: bytes.get_u64_le(),
         compressed_bytes: bytes.get_u64_le(),
+        staged_bytes: bytes.get_u64_le(),
         max_timestamp_ms: bytes.get_i64_le(),
         appended_ms: bytes.get_i64_le(),
         oldest_appended_ms: bytes.get_i64_le(),
@@ -95,6 +97,7 @@ mod tests {
             records: 4,
             bytes: 5,
             compressed_bytes: 1,
+            staged_bytes: 11,
             max_timestamp_ms: -6,
             appended_ms: 7,
             oldest_appended_ms: -8,

@@ -17,7 +17,7 @@ const COPY_END_AT: usize = 48;
 
 const MAGIC: &[u8; 8] = b"RMQUNIT\0";
 const FOOTER_MAGIC: &[u8; 8] = b"RMQUNEND";
-const FORMAT: u16 = 3;
+const FORMAT: u16 = 4;
 /// Features that a reader must know; none exist yet.
 const INCOMPAT_KNOWN: u32 = 0;
 

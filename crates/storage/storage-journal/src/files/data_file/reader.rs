@@ -188,7 +188,7 @@ impl ExtentReader<'_> {
                 Err(_) => break,
             };
             for batch in read {
-                bytes += batch.bytes.len();
+                bytes += counted_bytes(&batch.bytes);
                 if bytes > max_bytes && !batches.is_empty() {
                     return Ok(batches);
                 }
@@ -463,7 +463,7 @@ impl ExtentReader<'_> {
             if batch_entry.last < from {
                 continue;
             }
-            wanted_bytes += batch_bytes.len();
+            wanted_bytes += counted_bytes(&batch_bytes);
             let has_enough = batches.last().is_some_and(|previous| {
                 wanted_bytes > max_bytes || self.part.ends_by(previous.last)
             });
@@ -555,6 +555,13 @@ impl Chunk {
         let end = start.checked_add(usize::try_from(length).ok()?)?;
         (end <= self.bytes.len()).then(|| self.bytes.slice(start..end))
     }
+}
+
+/// Returns the size with which a batch counts toward the limit of a read. A placeholder counts with
+/// the batch that its reader gets.
+#[inline]
+fn counted_bytes(stored: &[u8]) -> usize {
+    stored.len() + batch::staged_bytes(stored) as usize
 }
 
 /// Splits off the next batch, if its offsets match the column entry.

@@ -475,6 +475,7 @@ impl OpenExtent {
             records: 0,
             bytes: 0,
             compressed_bytes: 0,
+            staged_bytes: 0,
             max_timestamp_ms: i64::MIN,
             appended_ms: i64::MIN,
             oldest_appended_ms: i64::MAX,
@@ -526,6 +527,7 @@ impl OpenExtent {
         info.last = entry.last;
         info.records += records;
         info.bytes += entry.bytes.len() as u64;
+        info.staged_bytes += u64::from(batch::staged_bytes(entry.bytes));
         info.max_timestamp_ms = info.max_timestamp_ms.max(entry.max_timestamp_ms);
         info.appended_ms = info.appended_ms.max(entry.appended_ms);
         info.oldest_appended_ms = info.oldest_appended_ms.min(entry.appended_ms);

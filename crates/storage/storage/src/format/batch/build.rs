@@ -236,7 +236,7 @@ pub(crate) fn as_broker_built(batch: &Bytes, header: &BatchHeader) -> Bytes {
     copy.into()
 }
 
-fn empty(base: u64) -> BatchHeader {
+pub(super) fn empty(base: u64) -> BatchHeader {
     BatchHeader {
         base,
         leader_epoch: 0,
@@ -326,7 +326,7 @@ fn put_nullable(out: &mut BytesMut, bytes: Option<&Bytes>) {
 }
 
 /// Writes the header and checksum at the start of `batch`, which must end with the last record.
-fn seal(batch: &mut [u8], header: &BatchHeader) {
+pub(super) fn seal(batch: &mut [u8], header: &BatchHeader) {
     let length = i32::try_from(batch.len().saturating_sub(LENGTH_FROM));
     let length = length.expect("a batch is bounded far below 2 GiB");
     let mut out = batch.get_mut(..HEADER_BYTES).unwrap_or_default();

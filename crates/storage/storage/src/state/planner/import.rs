@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{OFFSET_MAX, PlanStep, Planner};
 use crate::conditions::FailedCondition;
 use crate::engine::{LogId, Offset, SubjectOffsets, Subjects, SubmitError, WriteMode};
-use crate::format::batch::BatchHeader;
+use crate::format::batch::{BatchHeader, is_placeholder};
 use crate::log_part::{CopiedBatch, EvictedRecords, LogPart};
 use crate::state::mutation::{BatchMeta, Mutation, Payload};
 use crate::state::offset_set::OffsetSet;
@@ -53,7 +53,7 @@ impl<P: Location> Planner<'_, P> {
             let is_dense = header.count.checked_sub(1) == Some(header.last_delta);
             // A batch has one subject for all its records, or one for each.
             let has_subjects = [1, header.count as usize].contains(&batch.subjects.len());
-            if !is_dense || !has_subjects || header.base < next {
+            if !is_dense || !has_subjects || is_placeholder(&batch.bytes) || header.base < next {
                 return Err(MALFORMED);
             }
             next = header.base.saturating_add(header.count.into());
@@ -137,6 +137,7 @@ impl<P: Location> Planner<'_, P> {
             max_timestamp_ms: header.max_timestamp_ms.max(header.base_timestamp_ms),
             appended_ms: self.clock_ms.saturating_sub(age_ms),
             is_copy: true,
+            staged_bytes: 0,
             subjects: match &subjects[..] {
                 [one] => Subjects::One(one.detached()),
                 each => Subjects::Each(each.iter().map(|subject| subject.detached()).collect()),

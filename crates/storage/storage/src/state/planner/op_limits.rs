@@ -23,6 +23,7 @@ pub(super) fn check_op(op: &Op) -> Result<usize, SubmitError> {
         | Op::Trim { .. }
         | Op::ExpireProducers { .. }
         | Op::UseReserve
+        | Op::Staged(_)
         | Op::CountRemovals(_) => Ok(OP_BYTES),
         Op::CountSubjects { older, .. } => Ok(OP_BYTES + older.bytes()),
         Op::Import { part, .. } => Ok(LARGE_OP_BYTES + part.bytes()),

@@ -10,7 +10,7 @@ use super::op_limits::{check_cursor, check_op};
 use super::{Planner, WRITE_BYTES_MAX};
 use crate::conditions::FailedCondition;
 use crate::engine::{Append, Body, LogId, Op, Producer, SubmitError, WriteBatch, WriteMode};
-use crate::format::batch::BatchHeader;
+use crate::format::batch::{BatchHeader, is_placeholder};
 use crate::state::Location;
 use crate::state::capacity::Usage;
 use crate::state::conditions::{Growth, SubjectHistory};
@@ -82,6 +82,7 @@ impl<P: Location> Planner<'_, P> {
                 | Op::Put { .. }
                 | Op::Remove { .. }
                 | Op::CountRemovals(_)
+                | Op::Staged(_)
                 | Op::UseReserve => {}
             }
         }
@@ -116,6 +117,9 @@ impl<P: Location> Planner<'_, P> {
                     .map_err(|_| SubmitError::Bound("the batch header is malformed"))?;
                 if header.count == 0 || header.count - 1 != header.last_delta {
                     return Err(SubmitError::Bound("a batch must have one record per offset"));
+                }
+                if is_placeholder(bytes) {
+                    return Err(SubmitError::Bound("only the engine can store a placeholder"));
                 }
                 if append.dedup_id.is_some() {
                     return Err(SubmitError::Bound(
