@@ -145,6 +145,7 @@ fn retention(settings: &StreamSettings, old: &Retention) -> Result<Retention, In
         max_pinned_age_ms: settings.max_pinned_age_ms,
         local_max_age_ms: settings.local_max_age_ms,
         local_max_bytes: settings.local_max_bytes,
+        is_bucket_stream: old.is_bucket_stream,
         max_records: settings.max_records,
         max_per_subject: in_range(
             "max_per_subject",

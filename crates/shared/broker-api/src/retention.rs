@@ -44,6 +44,9 @@ pub struct Retention {
     /// The bytes of a partition that stay on the local disk once they are in the object tier.
     /// `None` uses the node's default.
     pub local_max_bytes: Option<u64>,
+    /// If `true`, the stream is a *bucket stream*: its writes may wait for an upload to the object
+    /// tier, which then replaces the replication of their payloads (ADR 176).
+    pub is_bucket_stream: bool,
     /// The rules for new records. In an [`crate::Alter`], `None` keeps the stream's rules.
     pub rules: Option<std::sync::Arc<crate::RecordRules>>,
 }

@@ -216,7 +216,8 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
         local_max_bytes: retention.local_max_bytes,
         erase_within_ms: retention.rules.as_ref().and_then(|rules| rules.erase_within_ms),
         is_in_recovery_image: false,
-        bucket_stream: None,
+        // The id is random, so half of it tells the streams of a tenant apart.
+        bucket_stream: retention.is_bucket_stream.then(|| u128::from_le_bytes(stream.id) as u64),
     }
 }
 

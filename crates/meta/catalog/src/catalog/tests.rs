@@ -91,6 +91,7 @@ fn stream_row_round_trips_all_settings() {
         max_pinned_age_ms: Some(10),
         local_max_age_ms: Some(12),
         local_max_bytes: Some(13),
+        is_bucket_stream: true,
     };
     for retention in [retention, Retention::default()] {
         let mut written = stream(retention);

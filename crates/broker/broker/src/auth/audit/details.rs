@@ -88,7 +88,8 @@ pub(crate) fn of_stream(old: Option<&Stream>, new: &Stream) -> String {
     let retention = old.map_or_else(Retention::default, |old| old.retention.clone());
     compare!(changes, retention, new.retention;
         max_age_ms max_bytes max_records max_per_subject discard_new keep_unread cleanup compaction
-        max_message_bytes max_pinned_bytes max_pinned_age_ms local_max_age_ms local_max_bytes);
+        max_message_bytes max_pinned_bytes max_pinned_age_ms local_max_age_ms local_max_bytes
+        is_bucket_stream);
 
     let no_rules = RecordRules::default();
     let rules = retention.rules.as_deref().unwrap_or(&no_rules);
