@@ -578,6 +578,9 @@ pub struct ClockFault {
 /// A storage engine. All methods may be called from any thread.
 pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// Submits a write. The callback receives the result.
+    ///
+    /// A write can overtake earlier ones on which it does not depend. Only one without operations is a
+    /// barrier for all of them. If it is durable, they stop waiting for the bucket (ADR 176).
     fn submit(&self, write: WriteBatch, done: CommitCallback);
 
     /// Runs a task on a thread whose queries can block, so that they do not fail with
