@@ -104,6 +104,15 @@ fn batch_for_ticket(records: &mut [PendingRecord]) -> Option<&mut PendingBatch> 
     })
 }
 
+/// Returns `true` if a later write to the default stream can commit before one to `log`, because that
+/// waits for the bucket (ADR 176).
+#[cold]
+fn can_be_overtaken(shared: &SharedState, log: Option<LogId>) -> bool {
+    log.filter(|log| !shared.default_stream.logs.contains(log))
+        .and_then(|log| shared.engine.retention(log))
+        .is_some_and(|policy| policy.bucket_stream.is_some())
+}
+
 impl TenantHandle {
     /// Submits a write in the order of its publisher's messages (ADR 42). `worker` handles its result.
     ///
@@ -128,7 +137,8 @@ impl TenantHandle {
             let delivering_worker = write.worker_of(cx.shared, batch.log, worker);
             delivers_on_other_worker |= delivering_worker != cx.worker;
 
-            let can_send_held = delivering_worker == cx.shared.default_worker();
+            let can_send_held = delivering_worker == cx.shared.default_worker()
+                && !(self.order.has_held(conn) && can_be_overtaken(cx.shared, batch.log));
             let (ticket, held) = self.order.begin_write(conn, can_send_held);
             earlier_deliveries.extend(held.into_iter().map(OrderEvent::Deliver));
             batch.tickets.push(ticket);
