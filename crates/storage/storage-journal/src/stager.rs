@@ -21,7 +21,7 @@ use hashbrown::HashMap;
 use storage::batch::BatchHeader;
 use storage::{
     Append, CommitCallback, DownloadCallback, DownloadedObject, LogId, ObjectLease, Op,
-    PayloadRoute, RoutedBytes, StagedBatch, StagedRecords, SubmitError, WriteBatch,
+    PayloadRoute, RoutedBytes, StagedBatch, StagedRecords, SubmitError, WriteBatch, WriteMode,
 };
 
 use self::draft::{Draft, encoded_batch, payload_bytes};
@@ -202,9 +202,11 @@ impl Stager {
             payloads.push(Payload { op, log, bytes, destination });
         }
 
-        // A write without operations is a barrier, which asks for the end of all earlier writes.
+        // A client waits for a durable barrier. The others precede cleanups, such as that of every
+        // ended session, and must not cost the uploads of all waiting writes.
         let class = WriteClass::of(&batch);
-        let is_control = class.control && !batch.ops.is_empty();
+        let is_urgent_barrier = batch.ops.is_empty() && batch.mode == WriteMode::Durable;
+        let is_control = class.control && !is_urgent_barrier;
         let can_wait = !has_ordinary_append && (is_control || !payloads.is_empty());
         Write { batch, done, payloads, bytes: class.bytes, can_wait }
     }
