@@ -426,7 +426,7 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
         extent: &Extent,
         mut from: Offset,
         max_bytes: usize,
-        part: WantedPart,
+        mut part: WantedPart,
     ) -> Result<Vec<StoredBatch>, FetchError> {
         loop {
             let found = self.local(extent, |file| {
@@ -446,6 +446,8 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
             if !batches.is_empty() {
                 return Ok(batches);
             }
+            // The wanted part would narrow the same dead batch to offsets below `next` again.
+            part = WantedPart::ALL;
             from = next;
         }
     }
