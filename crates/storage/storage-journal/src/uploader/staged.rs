@@ -152,6 +152,10 @@ impl Uploader {
                 // No placeholder was committed, but even a failed upload can have taken effect.
                 None => ObjectRow { id, source: ObjectSource::Staging, ..ObjectRow::default() },
             };
+            assert!(
+                row.source == ObjectSource::Staging,
+                "a pack never gets the id of a staged object"
+            );
             if row.extents.iter().any(|(log, last)| uploaded.unpacked(*log, *last).is_some()) {
                 blocked_logs
                     .extend(self.tier.lost().records_in(id).into_iter().map(|(log, _)| log));
@@ -183,8 +187,9 @@ impl Uploader {
         epoch: TierEpoch,
         row: &ObjectRow,
     ) -> Result<(), UploadError> {
-        let state = self.read_state.state();
+        // Maintenance locks the lost objects before the state.
         let mut known: Vec<_> = self.tier.lost().records_in(row.id).into_iter().collect();
+        let state = self.read_state.state();
         known.retain(|(log, offsets)| state.needs_repair(*log, offsets));
         drop(state);
 
