@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use super::log::Log;
 use super::memory_usage::EntryKind;
 use super::{DeletedOffsets, Extent, Location, State};
 use crate::engine::{LogId, Offset, StoredBytes, SubjectOffsets};
@@ -106,7 +107,7 @@ impl<P: Location> State<P> {
     pub fn stored_bytes(&self) -> BTreeMap<u32, StoredBytes> {
         let mut tenants = BTreeMap::<u32, StoredBytes>::new();
         for log in self.logs.iter().filter(|log| log.bytes > 0) {
-            let of_log = local_sizes(log.bytes, log.extents());
+            let of_log = local_sizes(log);
             let stored = tenants.entry(tenant_of_log(log.row.log)).or_default();
             stored.local += of_log.local;
             stored.local_compressed += of_log.local_compressed;
@@ -116,22 +117,27 @@ impl<P: Location> State<P> {
 
     /// See [`crate::Engine::local_bytes`].
     pub fn local_bytes(&self, id: LogId) -> u64 {
-        self.logs.get(id).map_or(0, |log| local_sizes(log.bytes, log.extents()).local_compressed)
+        self.logs.get(id).map_or(0, |log| local_sizes(log).local_compressed)
     }
 
     /// See [`crate::Engine::compressed_share`].
     pub fn compressed_share(&self, id: LogId) -> f64 {
         let Some(log) = self.logs.get(id) else { return 1.0 };
-        let stored = local_sizes(log.bytes, log.extents());
+        let stored = local_sizes(log);
         stored.local_compressed.max(1) as f64 / stored.local.max(1) as f64
     }
 }
 
-/// Returns the local sizes of a log that has `log_bytes` in all tiers.
-fn local_sizes(log_bytes: u64, extents: impl Iterator<Item = Extent>) -> StoredBytes {
-    let mut local = log_bytes;
+/// Returns the sizes of a log on the disk.
+fn local_sizes<P: Location>(log: &Log<P>) -> StoredBytes {
+    let mut local = log.bytes;
+    if log.extra().policy.bucket_stream.is_some() {
+        let locations = log.index.from(0).map(|batch| batch.location);
+        local = local.saturating_sub(locations.map(|it| it.bytes() - it.stored_bytes()).sum());
+    }
+
     let mut saved = 0;
-    for extent in extents {
+    for extent in log.extents() {
         if !extent.is_local() {
             local = local.saturating_sub(extent.bytes.into());
         } else {
