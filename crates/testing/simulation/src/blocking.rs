@@ -23,6 +23,8 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use crate::clock::Reading;
+use crate::staging::StreamChoice;
+use crate::staging::planted::{self, KeptLease};
 use crate::tier::as_journal;
 use crate::world::{PlantedFault, Process, World};
 
@@ -117,8 +119,10 @@ pub(crate) struct TurnTakingEngine {
     inner: Arc<dyn Engine>,
     /// The queue of the reader thread. A data shard also opens tenants there, which blocks.
     loads: UnboundedSender<LoadTask>,
-    /// For [`PlantedFault::LostRelayPosition`].
-    hides_relay: bool,
+    /// See [`crate::world::Replica::appends`].
+    appends: Option<UnboundedSender<LogId>>,
+    kept_lease: KeptLease,
+    process: Process,
     world: World,
     /// `true` on the home of the clients' tenant.
     is_home: bool,
@@ -139,9 +143,32 @@ impl TurnTakingEngine {
         Self {
             inner,
             loads,
-            hides_relay: world.planted == Some(PlantedFault::LostRelayPosition),
+            appends: process.replica(shard, |replica| replica.appends.clone()),
+            kept_lease: KeptLease::default(),
+            process: process.clone(),
             is_home: shard == world.tenant_home.unwrap_or(ShardId::DEFAULT_HOME),
             world,
+        }
+    }
+
+    /// Submits a write on the thread of the simulation.
+    fn submit_directly(&self, mut write: WriteBatch, done: CommitCallback) {
+        if self.world.planted == Some(PlantedFault::ExpiredLease) {
+            self.kept_lease.use_after_end(&*self.inner, &mut write);
+        }
+        if self.world.planted == Some(PlantedFault::OvertakingMarker) {
+            return planted::submit_behind_markers(&self.process, &self.inner, write, done);
+        }
+        self.inner.submit(write, done);
+    }
+
+    /// Wakes the task of the stager, because an append can change its deadline.
+    fn announce_appends(&self, write: &WriteBatch) {
+        let Some(appends) = &self.appends else { return };
+        for op in &write.ops {
+            if let Op::Append(append) = op {
+                let _ = appends.send(append.log);
+            }
         }
     }
 
@@ -185,14 +212,22 @@ macro_rules! delegate {
 }
 
 impl Engine for TurnTakingEngine {
-    fn submit(&self, write: WriteBatch, done: CommitCallback) {
+    fn submit(&self, mut write: WriteBatch, done: CommitCallback) {
+        if self.world.stream_choice() == Some(StreamChoice::All) {
+            for op in &mut write.ops {
+                if let Op::SetRetention { log, policy } = op {
+                    policy.bucket_stream = Some(log.0);
+                }
+            }
+        }
         let done = self.count_relay_step(&write, done);
         self.count_moved_transactions(&write);
+        self.announce_appends(&write);
         if write.ops.iter().any(|op| matches!(op, Op::Import { part, .. } if part.is_last())) {
             self.world.count("complete copies of partitions");
         }
         CHANNELS.with_borrow(|channels| {
-            let Some(channels) = channels else { return self.inner.submit(write, done) };
+            let Some(channels) = channels else { return self.submit_directly(write, done) };
             let (reply, result) = mpsc::channel();
             done(match channels.wait(Wait::Write(write, reply)) {
                 Ok(()) => result.try_recv().expect("the result precedes the turn"),
@@ -218,8 +253,15 @@ impl Engine for TurnTakingEngine {
     }
 
     fn scan(&self, table: Table, from: &[u8], limit: usize) -> Vec<(Bytes, Bytes)> {
-        let is_hidden = self.hides_relay && table == "relay";
+        let is_hidden =
+            self.world.planted == Some(PlantedFault::LostRelayPosition) && table == "relay";
         if is_hidden { Vec::new() } else { self.inner.scan(table, from, limit) }
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
+        let is_hidden = self.world.planted == Some(PlantedFault::EarlyRelease)
+            && planted::is_staged_row(&*self.inner, table, key);
+        if is_hidden { None } else { self.inner.get(table, key) }
     }
 
     delegate! {
@@ -254,7 +296,9 @@ impl Engine for TurnTakingEngine {
         fn deleted(log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
         fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
-        fn get(table: Table, key: &[u8]) -> Option<Bytes>;
+        fn routed_bytes(log: LogId) -> storage::RoutedBytes;
+        fn lease_objects() -> Option<storage::ObjectLease>;
+        fn download_staged(object: u64, length: u32, done: storage::DownloadCallback);
         fn cursors(from: &[u8], limit: usize) -> Vec<StoredCursor>;
         fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
         fn stats() -> EngineStats;

@@ -1,7 +1,8 @@
 //! The bucket of a cluster. Its store can be slow, fail, or succeed without answering.
 //!
 //! Only a second thread (see [`blocking`]) can wait for the store. The checks and the maintenance run
-//! on the thread of the simulation, so their requests can fail but take no time.
+//! on the thread of the simulation, so their requests can fail but take no time. The stager does not
+//! wait, so each of its uploads is a task, which can also hang or outlast its answer.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,16 +12,22 @@ use std::time::{Duration, Instant};
 
 use broker_api::ShardId;
 use bytes::Bytes;
+use consensus::simulation::{sleep, spawn};
 use storage::Downloads;
 use storage_journal::objects::{ObjectCallback, ObjectError, ObjectInfo, ObjectStore, SimStore};
 use storage_journal::random::Random;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::blocking;
+use crate::world::{PlantedFault, Process};
 
 /// The ending of the objects with records. The others are claims and markers.
 const PACK_SUFFIX: &str = ".pack";
 /// The directory of the markers with which shards hold a shared object (ADR 148).
 const HOLDERS: &str = "holders/";
+
+/// The longest time for which an upload hangs, or takes effect after its failure.
+const HANG_MAX_MS: u64 = 5_000;
 
 /// The uploader of one epoch of a shard.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +52,8 @@ pub(crate) enum Condition {
     RefusesWrites,
     /// Half of the writes take effect, but time out.
     LosesAnswers,
+    /// It is slow, and half of the staged objects arrive seconds after their upload has begun.
+    Hangs,
 }
 
 /// The outcome of one request.
@@ -61,6 +70,22 @@ enum Access {
     Write,
 }
 
+/// The course of the upload of a staged object.
+#[derive(Clone, Copy, Debug)]
+struct UploadPlan {
+    /// The time after which the bucket has the object, if it ever has.
+    stored_after: Option<Duration>,
+    answered_after: Duration,
+    is_success: bool,
+    counter: &'static str,
+}
+
+struct StagedUpload {
+    name: String,
+    content: Bytes,
+    done: ObjectCallback<()>,
+}
+
 #[derive(Debug)]
 struct State {
     condition: Condition,
@@ -68,8 +93,11 @@ struct State {
     last_failed_read: Option<Instant>,
     /// The latest epoch of each shard in which an uploader has run.
     epochs: BTreeMap<ShardId, u64>,
-    /// The objects that a former leader has stored after the start of a later uploader.
+    /// The objects that a former leader has stored after the start of a later uploader, or that have
+    /// arrived after their deletion.
     late_uploads: BTreeSet<String>,
+    /// The staged objects whose upload has begun, and that have not been deleted.
+    staged: BTreeSet<String>,
     counts: BTreeMap<&'static str, u64>,
 }
 
@@ -87,14 +115,33 @@ impl Bucket {
             last_failed_read: None,
             epochs: BTreeMap::new(),
             late_uploads: BTreeSet::new(),
+            staged: BTreeSet::new(),
             counts: BTreeMap::new(),
         };
         Self { objects: SimStore::default(), state: Mutex::new(state) }
     }
 
-    /// Returns the store for a tier. A tier is never freed, so the store does not own the bucket.
-    pub(crate) fn store(self: &Arc<Self>) -> Arc<dyn ObjectStore> {
-        Arc::new(Store(Arc::downgrade(self)))
+    /// Returns the store for the tier of a replica. A tier is never freed, so the store owns neither
+    /// the bucket nor the process.
+    pub(crate) fn store(
+        self: &Arc<Self>,
+        process: &Process,
+        shard: ShardId,
+    ) -> Arc<dyn ObjectStore> {
+        let (staged_uploads, mut queue) = unbounded_channel();
+        let bucket = self.clone();
+        let own = process.clone();
+        process.spawn(async move {
+            while let Some(upload) = queue.recv().await {
+                bucket.start_staged(&own, shard, upload);
+            }
+        });
+        Arc::new(Store { bucket: Arc::downgrade(self), staged_uploads })
+    }
+
+    /// Returns the names of the staged objects that the bucket has or is about to get.
+    pub(crate) fn staged_names(&self) -> Vec<String> {
+        self.state().staged.iter().cloned().collect()
     }
 
     pub(crate) fn set_condition(&self, condition: Condition) {
@@ -161,13 +208,83 @@ impl Bucket {
                 Outcome::Failed
             }
             (Condition::LosesAnswers, Access::Write) if is_hit => Outcome::Unanswered,
-            (Condition::Healthy | Condition::Slow | Condition::Unreliable, _)
+            (
+                Condition::Healthy | Condition::Slow | Condition::Unreliable | Condition::Hangs,
+                _,
+            )
             | (Condition::RefusesWrites | Condition::LosesAnswers, _) => Outcome::Answered,
         };
 
-        let is_slow = state.condition == Condition::Slow || outcome == Outcome::Unanswered;
+        let is_slow = matches!(state.condition, Condition::Slow | Condition::Hangs)
+            || outcome == Outcome::Unanswered;
         let limit_us = if is_slow { 1_500_000 } else { 20_000 };
         (outcome, Duration::from_micros(state.random.below(limit_us)))
+    }
+
+    fn plan_staged(&self) -> UploadPlan {
+        let (outcome, duration) = self.choose(Access::Write);
+        let stored_after = (outcome != Outcome::Failed).then_some(duration / 2);
+        let counter = match outcome {
+            Outcome::Answered => "staged objects",
+            Outcome::Failed => "staged objects whose upload fails",
+            Outcome::Unanswered => "staged objects without an answer",
+        };
+        let is_success = outcome == Outcome::Answered;
+        let plan = UploadPlan { stored_after, answered_after: duration, is_success, counter };
+
+        let mut state = self.state();
+        if state.condition != Condition::Hangs || state.random.chance(50) {
+            return plan;
+        }
+        let hang = Duration::from_millis(state.random.below(HANG_MAX_MS));
+        let plan = UploadPlan { stored_after: Some(duration / 2 + hang), ..plan };
+        if state.random.chance(50) {
+            let counter = "staged objects whose upload hangs";
+            UploadPlan { answered_after: duration + hang, counter, ..plan }
+        } else {
+            UploadPlan { is_success: false, counter: "staged objects that arrive late", ..plan }
+        }
+    }
+
+    /// Starts an upload that takes effect even if its process ends meanwhile.
+    fn start_staged(self: &Arc<Self>, process: &Process, shard: ShardId, upload: StagedUpload) {
+        let StagedUpload { name, content, done } = upload;
+        let mut plan = self.plan_staged();
+        if process.world.planted == Some(PlantedFault::EarlyPlaceholder) {
+            plan = UploadPlan { answered_after: Duration::ZERO, is_success: true, ..plan };
+        }
+        self.count(plan.counter);
+        self.state().staged.insert(name.clone());
+
+        if let Some(delay) = plan.stored_after {
+            let epoch = process.replica(shard, |replica| replica.epoch).unwrap_or_default();
+            let bucket = self.clone();
+            spawn(async move {
+                sleep(delay).await;
+                bucket.objects.set(&name, Some(content));
+                bucket.note_arrival(&name, UploaderId { shard, epoch });
+                let mut state = bucket.state();
+                if !state.staged.contains(&name) {
+                    state.late_uploads.insert(name);
+                }
+            });
+        }
+
+        let own = process.clone();
+        process.spawn(async move {
+            sleep(plan.answered_after).await;
+            own.wait_while_paused().await;
+            own.enter();
+            done(if plan.is_success { Ok(()) } else { Err(unavailable()) });
+        });
+    }
+
+    /// Remembers an object that the uploader of a later epoch can have missed in its listing.
+    fn note_arrival(&self, name: &str, UploaderId { shard, epoch }: UploaderId) {
+        let mut state = self.state();
+        if state.epochs.get(&shard).is_some_and(|latest| epoch < *latest) {
+            state.late_uploads.insert(name.to_owned());
+        }
     }
 
     /// Stores or deletes an object in the middle of the request's duration.
@@ -189,12 +306,13 @@ impl Bucket {
         }
         if outcome != Outcome::Failed {
             self.objects.set(name, content);
-        }
-        if let Some(UploaderId { shard, epoch }) = UPLOADER.get() {
-            let mut state = self.state();
-            if epoch < state.epochs[&shard] {
-                state.late_uploads.insert(name.to_owned());
+            let was_staged = self.state().staged.remove(name);
+            if was_staged {
+                self.count("deleted staged objects");
             }
+        }
+        if let Some(uploader) = UPLOADER.get() {
+            self.note_arrival(name, uploader);
         }
 
         let has_answer = blocking::sleep(duration / 2).is_ok() && outcome == Outcome::Answered;
@@ -224,11 +342,14 @@ fn unavailable() -> ObjectError {
 }
 
 #[derive(Debug)]
-struct Store(Weak<Bucket>);
+struct Store {
+    bucket: Weak<Bucket>,
+    staged_uploads: UnboundedSender<StagedUpload>,
+}
 
 impl Store {
     fn bucket(&self) -> Arc<Bucket> {
-        self.0.upgrade().expect("the bucket exists during the whole run")
+        self.bucket.upgrade().expect("the bucket exists during the whole run")
     }
 }
 
@@ -237,10 +358,19 @@ impl ObjectStore for Store {
         done(self.bucket().write(name, Some(content)));
     }
 
+    fn put_cached(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        // Only the stager calls this. The queue is closed once its process has ended.
+        let _ = self.staged_uploads.send(StagedUpload { name: name.to_owned(), content, done });
+    }
+
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
         // Only the fetch of a client collects its downloads.
         if Downloads::current().is_some() {
             self.bucket().count("downloads for fetches");
+        }
+        let is_staged = self.bucket().state().staged.contains(&object.name);
+        if is_staged {
+            self.bucket().count("downloads of staged objects");
         }
         self.bucket().read(done, |objects, done| objects.get(object, range, done));
     }

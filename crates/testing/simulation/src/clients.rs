@@ -9,6 +9,7 @@ pub(crate) mod feed;
 mod kafka;
 pub(crate) mod live;
 mod mailboxes;
+mod modes;
 mod mqtt;
 mod nats;
 pub(crate) mod pipelines;
@@ -33,6 +34,8 @@ use crate::world::{CLIENT_PORT, NODES, PlantedFault, Port, SITE_PORT, Sender, Wo
 /// The number of its own transient messages that a subscriber can miss in a row. Each of them takes
 /// another failover.
 const MISSED_MAX: u32 = 6;
+/// The partition in which a hub stores the uploads of its site.
+const UPLOADS: kafka::Partition = kafka::Partition("sites", 0);
 
 /// Starts the clients. With several data shards, a run has a random part of them, which keeps it cheap
 /// and varies the subscriptions that the relay has to serve.
@@ -113,7 +116,11 @@ pub(crate) fn start(world: &World) {
         spawn(mqtt::read_late(client("log-session"), kafka::TOPIC, &[kafka::TOPIC]));
     }
 
-    if world.planted.is_none() && one_in(if is_sharded { 2 } else { 4 }) {
+    let has_transactions = match world.planted {
+        Some(fault) => fault == PlantedFault::OvertakingMarker,
+        None => one_in(if is_sharded || world.bucket_streams.is_some() { 2 } else { 4 }),
+    };
+    if has_transactions {
         spawn(transactions::produce(client("transactions")));
         if is_sharded {
             spawn(transactions::produce(client("overlapping")));
@@ -127,6 +134,23 @@ pub(crate) fn start(world: &World) {
             spawn(mqtt::read_late(reader, transactions::TOPIC, &transactions::SUBJECTS));
         }
     }
+}
+
+/// Starts an operator who turns the streams of the clients into bucket streams and back.
+pub(crate) fn start_switching_modes(world: &World) {
+    let topics: &[_] = match world.has_services {
+        true => &[UPLOADS.0, DOWNLOADED],
+        false => &[
+            kafka::TOPIC,
+            transactions::TOPIC,
+            mqtt::TELEMETRY,
+            nats::STREAM,
+            nats::BURSTS,
+            pipelines::STREAM,
+            removals::STREAM,
+        ],
+    };
+    spawn(modes::switch(Client::new(world, "mode-operator"), topics));
 }
 
 /// Starts a reader at the start of a log after a delay, so that it needs records of the object tier.
@@ -165,7 +189,6 @@ pub(crate) fn start_for_promotion(world: &World) {
 
 /// Starts the clients of the mailboxes, and those on both sides of edge sync.
 pub(crate) fn start_for_services(world: &World) {
-    const UPLOADS: kafka::Partition = kafka::Partition("sites", 0);
     let at_hub = |name: &str| Client::new(world, name);
     let at_site = |name: &str| Client { port: SITE_PORT, ..Client::new(world, name) };
 

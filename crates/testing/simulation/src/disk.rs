@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use crate::clock::HOUR_MS;
 use crate::disk_space::{self, FullDiskCounter};
 use crate::world::{EntryKind, PlantedFault, Process};
-use crate::{tier, transfers};
+use crate::{staging, tier, transfers};
 
 /// The replicas compare their digests at the multiples of this index.
 const DIGEST_INTERVAL: u64 = 100;
@@ -282,11 +282,10 @@ impl Replica for SimulatedReplica {
 
         let process = self.process.clone();
         let has_gap = AtomicBool::new(false);
-        self.journal().lead(
-            epoch,
-            elapsed_ms,
-            Arc::new(LossyProposer { inner, process, shard: self.shard, has_gap }),
-        )
+        let proposer = Arc::new(LossyProposer { inner, process, shard: self.shard, has_gap });
+        let engine = self.journal().lead(epoch, elapsed_ms, proposer);
+        staging::start(&self.process, self.shard, &engine);
+        engine
     }
 
     fn resign(&self) {

@@ -76,9 +76,15 @@ pub(crate) async fn inject_random(world: &World) {
         Some(PlantedFault::IgnoredEpochEnd | PlantedFault::UnconfirmedRead) => {
             world.choose(&[Fault::LeadershipTransfer, Fault::Isolation, Fault::Pause])
         }
-        Some(PlantedFault::LostRelayPosition | PlantedFault::EarlyReplicaRead) => {
-            Fault::LeadershipTransfer
-        }
+        Some(
+            PlantedFault::LostRelayPosition
+            | PlantedFault::EarlyReplicaRead
+            | PlantedFault::EarlyPlaceholder
+            | PlantedFault::ExpiredLease
+            | PlantedFault::EarlyRelease
+            | PlantedFault::EarlyOrphanRelease
+            | PlantedFault::OvertakingMarker,
+        ) => Fault::LeadershipTransfer,
         None if world.below(2) == 0 => world.choose(&MILD),
         None => world.choose(&SEVERE),
     };

@@ -32,6 +32,7 @@
 //! services   the mailboxes and the edge sync of a kernel
 //! tasks      runs the tasks of services and local clients
 //! tier       the uploader of a kernel, and the check of the objects
+//! staging    the stager of a leader, and its planted faults
 //! bucket     an object store that is slow or fails
 //! blocking   a second thread for code that blocks for its writes
 //! disk       a replica with latency, digests and planted faults
@@ -72,6 +73,7 @@ mod scenario;
 mod services;
 mod sink;
 mod slow_nodes;
+mod staging;
 mod standby_cluster;
 mod tasks;
 mod tier;
@@ -81,7 +83,7 @@ mod world;
 
 use allocator as _;
 pub use scenario::{
-    Report, run, run_failovers, run_handovers, run_promotion, run_services, run_slow_nodes,
-    run_tight, run_transfers,
+    Report, StagedShare, run, run_failovers, run_handovers, run_promotion, run_services,
+    run_slow_nodes, run_tight, run_transfers,
 };
 pub use world::PlantedFault;

@@ -124,7 +124,7 @@ pub(crate) fn open_replica(
     process.replica(shard, |replica| replica.refusals_before_open = disk.counts().full);
     disk_space::assign(process, shard);
 
-    let tier = tier::open(&process.world);
+    let tier = tier::open(process, shard);
     let options = Options { tier, ..journal_options(&process.world) };
     let opened = JournalReplica::open_inline(Arc::new(disk), options);
     let journal = Arc::new(opened.map_err(|error| {

@@ -8,14 +8,16 @@ use std::time::Duration;
 use broker_api::ShardId;
 use consensus::simulation::{self, elapsed, sleep, spawn};
 use history::{Event, Guarantee, Outcome, Violation};
+use storage::PayloadRoute;
 use storage::replica::Replica;
 use storage_journal::JournalReplica;
 
 use crate::clock::{Reading, wait_until};
+use crate::staging::StreamChoice;
 use crate::world::{EntryKind, NODES, PlantedFault, Process, World};
 use crate::{
     catch_up, clients, disk, failovers, faults, handovers, limits, observer, operator, promotion,
-    random, slow_nodes, tier, transfers,
+    random, slow_nodes, staging, tier, transfers,
 };
 
 /// New faults begin for this long.
@@ -24,6 +26,9 @@ const FAULT_PHASE: Duration = Duration::from_secs(8);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// In one of this many seeds, the last fault is a follower that forgets entries.
 const FORGETTING_INTERVAL: u64 = 9;
+/// The guarantees that a run cannot keep if it ends early.
+const EVENTUAL: [Guarantee; 3] =
+    [Guarantee::Progress, Guarantee::NoLoss, Guarantee::NoTornTransaction];
 /// The further clients of consecutive seeds: publishers that get direct routes, producers with
 /// several requests in flight, or clean sessions and exclusive queues.
 const FURTHER_CLIENTS: [fn(&World); 3] =
@@ -50,6 +55,36 @@ impl Report {
             .cloned()
             .chain(self.violations.iter().map(|it| it.to_string()))
             .collect()
+    }
+
+    /// Returns the part of the bytes of its bucket streams that the run has staged.
+    pub fn staged_share(&self) -> StagedShare {
+        let bytes = |route| self.counts.get(staging::counter_of(route)).copied().unwrap_or(0);
+        let total_bytes = PayloadRoute::ALL.into_iter().map(bytes).sum();
+        StagedShare { staged_bytes: bytes(PayloadRoute::Staged), total_bytes }
+    }
+}
+
+/// The payloads of the bucket streams of some runs. Runs that stage little would pass without testing
+/// much.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StagedShare {
+    /// The bytes for which the logs have got placeholders.
+    pub staged_bytes: u64,
+    /// All bytes.
+    pub total_bytes: u64,
+}
+
+impl StagedShare {
+    /// Adds the bytes of another run.
+    pub fn add(&mut self, other: Self) {
+        self.staged_bytes += other.staged_bytes;
+        self.total_bytes += other.total_bytes;
+    }
+
+    /// Returns the share in percent, or `None` if no bucket stream was written.
+    pub fn percent(self) -> Option<u64> {
+        (self.staged_bytes * 100).checked_div(self.total_bytes)
     }
 }
 
@@ -91,7 +126,7 @@ pub fn run_transfers(seed: u64) -> Report {
 /// Like [`run`], with mailboxes, edge sync and their clients.
 pub fn run_services(seed: u64, planted: Option<PlantedFault>) -> Report {
     random::assert_replaced();
-    let world = World::new(seed, planted).with_services();
+    let world = World::new(seed, planted).with_services().with_tier_of(seed);
     limits::choose(&world);
     report(&world, || simulation::run(seed, scenario(&world, random_faults(&world, seed))))
 }
@@ -109,7 +144,7 @@ pub fn run_slow_nodes(seed: u64) -> Report {
 
 /// Like [`run`], with planned handovers instead of the random faults.
 pub fn run_handovers(seed: u64) -> Report {
-    let world = World::new(seed, None);
+    let world = World::new(seed, None).with_tier_of(seed);
     report(&world, || simulation::run(seed, scenario(&world, handovers::perform(&world))))
 }
 
@@ -155,10 +190,16 @@ fn report(world: &World, run: impl FnOnce()) -> Report {
     counts.insert("seeds with several workers", u64::from(world.workers > 1));
     counts.insert("seeds with several data shards", u64::from(world.data_shards > 1));
     counts.insert("seeds with an object tier", u64::from(world.bucket.is_some()));
+    counts.insert("seeds with bucket streams", u64::from(world.bucket_streams.is_some()));
     counts.insert("seeds with a named tenant", u64::from(world.tenant_home.is_some()));
 
+    let mut violations = history::check(&events);
+    if world.planted.is_some() && !events.contains(&Event::Finished) {
+        violations.retain(|violation| !EVENTUAL.contains(&violation.guarantee));
+    }
+
     Report {
-        violations: history::check(&events),
+        violations,
         history: state.times.iter().copied().zip(events).collect(),
         failures: state.failures.clone(),
         counts,
@@ -171,7 +212,8 @@ async fn random_faults(world: &World, seed: u64) {
     }
 
     tier::start_faults(world);
-    if world.bucket.is_some() {
+    let has_late_readers = world.bucket.is_some() && !world.has_services;
+    if has_late_readers {
         clients::start_late_reader(world, "reader-during-faults", world.millis(3_000..8_000));
     }
 
@@ -183,12 +225,47 @@ async fn random_faults(world: &World, seed: u64) {
     if seed % FORGETTING_INTERVAL == 1 && world.planted.is_none() {
         faults::forget_entries(world).await;
     }
-    if world.bucket.is_some() {
+    if has_late_readers {
         clients::start_late_reader(world, "reader-after-faults", Duration::ZERO);
     }
 }
 
+/// Runs all phases. A run with a planted fault ends as soon as it has the expected kind of finding.
 async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
+    let detection = async {
+        match world.planted {
+            Some(fault) => await_detection(world, fault).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        biased;
+        () = run_phases(world, fault_phase) => {}
+        () = detection => {}
+    }
+}
+
+async fn await_detection(world: &World, fault: PlantedFault) {
+    let is_detected = || match fault {
+        // The guarantees that these break are certain only at the end.
+        PlantedFault::EarlyAcknowledgement | PlantedFault::IgnoredEpochEnd => false,
+        PlantedFault::UnconfirmedRead => is_broken(world, &[Guarantee::NoStaleRead]),
+        PlantedFault::LostRelayPosition => is_broken(world, &[Guarantee::NoDuplicate]),
+        PlantedFault::OvertakingMarker => is_broken(world, &[Guarantee::NoAbortedRead]),
+        PlantedFault::AppliedGap
+        | PlantedFault::OwnDowntime
+        | PlantedFault::EarlyReplicaRead
+        | PlantedFault::EarlyPlaceholder
+        | PlantedFault::ExpiredLease
+        | PlantedFault::EarlyRelease
+        | PlantedFault::EarlyOrphanRelease => !world.state().failures.is_empty(),
+    };
+    while !is_detected() {
+        sleep(Duration::from_secs(2)).await;
+    }
+}
+
+async fn run_phases(world: &World, fault_phase: impl Future<Output = ()>) {
     let before = Reading::new(0).enter();
     sleep(Duration::from_millis(1)).await;
     let passed = Reading::new(0).enter().instant - before.instant;
@@ -203,6 +280,9 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
     match world.has_services {
         true => clients::start_for_services(world),
         false => clients::start(world),
+    }
+    if world.stream_choice() == Some(StreamChoice::Switched) {
+        clients::start_switching_modes(world);
     }
     if !wait_until(RECOVERY_LIMIT, || observer::is_complete(world)).await {
         return world.fail("the cluster has not formed".to_owned());
@@ -235,12 +315,13 @@ async fn scenario(world: &World, fault_phase: impl Future<Output = ()>) {
 /// Waits until guarantees hold. The final check reports it if they never do.
 async fn await_guarantees(world: &World, guarantees: &[Guarantee]) {
     let end = elapsed() + RECOVERY_LIMIT;
-    let is_broken = || {
-        history::check(&world.state().events).iter().any(|it| guarantees.contains(&it.guarantee))
-    };
-    while elapsed() < end && is_broken() {
+    while elapsed() < end && is_broken(world, guarantees) {
         sleep(Duration::from_millis(700)).await;
     }
+}
+
+fn is_broken(world: &World, guarantees: &[Guarantee]) -> bool {
+    history::check(&world.state().events).iter().any(|it| guarantees.contains(&it.guarantee))
 }
 
 fn running_replicas(world: &World, shard: ShardId) -> Vec<(Process, Arc<JournalReplica>)> {

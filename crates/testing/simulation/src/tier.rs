@@ -8,6 +8,7 @@ use broker_api::ShardId;
 use consensus::simulation::{sleep, spawn};
 use storage::Engine;
 use storage::replica::Replica;
+use storage_journal::format::tier_rows::{ObjectRow, ObjectSource, TierEpoch};
 use storage_journal::objects::ObjectInfo;
 use storage_journal::tier::{ObjectTier, TierOptions};
 use storage_journal::{JournalEngine, JournalReplica};
@@ -19,13 +20,19 @@ use crate::world::{Process, World};
 
 /// The time for which the cache of a tier keeps a failure.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-const FAULTS: [Condition; 4] =
-    [Condition::Slow, Condition::Unreliable, Condition::RefusesWrites, Condition::LosesAnswers];
+const FAULTS: [Condition; 5] = [
+    Condition::Slow,
+    Condition::Unreliable,
+    Condition::RefusesWrites,
+    Condition::LosesAnswers,
+    Condition::Hangs,
+];
 
 /// Creates the tier of a replica, if the cluster has a bucket. Records leave the disk as soon as they
 /// are uploaded, or a second later.
-pub(crate) fn open(world: &World) -> Option<&'static ObjectTier> {
-    let store = world.bucket.as_ref()?.store();
+pub(crate) fn open(process: &Process, shard: ShardId) -> Option<&'static ObjectTier> {
+    let world = &process.world;
+    let store = world.bucket.as_ref()?.store(process, shard);
     let options = TierOptions {
         local_max_age_ms: Some(world.choose(&[0, 0, 1_000])),
         object_bytes: world.choose(&[4, 64]) << 10,
@@ -34,6 +41,7 @@ pub(crate) fn open(world: &World) -> Option<&'static ObjectTier> {
         delete_delay: world.millis(200..2_000),
         retry_interval: RETRY_INTERVAL,
         new_namespace: u128::from(world.random()) << 64 | u128::from(world.random()),
+        staging: world.bucket_streams.map(|streams| streams.options).unwrap_or_default(),
         ..TierOptions::default()
     };
     // The journal needs a static reference, because a server keeps its tiers until it ends.
@@ -94,8 +102,23 @@ pub(crate) fn start_faults(world: &World) {
     });
 }
 
+/// Returns the rows of the staged objects that have not been deleted.
+fn staged_rows(engine: &dyn Engine) -> Vec<ObjectRow> {
+    let mut rows = ObjectRow::all(engine).expect("the rows are valid");
+    rows.retain(|row| row.source == ObjectSource::Staging);
+    rows
+}
+
+/// Looks at the packs with extents, and at the staged objects from which placeholders are read. The
+/// digests read the other placeholders from packs.
 fn find_missing(bucket: &Bucket, replica: &JournalReplica) -> Option<ObjectInfo> {
-    bucket.find_missing(replica.reader().referenced_objects().expect("the rows are valid"))
+    let engine = replica.reader();
+    let epoch = TierEpoch::of(&*engine).expect("the row is valid")?;
+    let unreleased = staged_rows(&*engine).into_iter().filter(|row| row.delete_at_ms.is_none());
+
+    let mut objects = engine.referenced_objects().expect("the rows are valid");
+    objects.extend(unreleased.map(|row| row.object(epoch)));
+    bucket.find_missing(objects)
 }
 
 /// Checks that the bucket has every object to which a replica refers. A replica that is behind is
@@ -147,6 +170,9 @@ fn remaining_work(world: &World, bucket: &Bucket) -> Option<String> {
             return Some(format!("{shard:?} has {} bytes to upload", tier.backlog_bytes()));
         }
         leader.enter();
+        if let Some(row) = staged_rows(&*journal.reader()).first() {
+            return Some(format!("{shard:?} has the staged object {row:x?}"));
+        }
         referenced.extend(journal.reader().referenced_objects().expect("the rows are valid"));
     }
     bucket.find_unused(&referenced).map(|name| format!("no shard refers to object {name}"))

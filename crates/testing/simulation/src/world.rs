@@ -15,6 +15,7 @@ use driver::{ExternalWorkers, LocalClients, RouterInput};
 use history::{Event, MessageId};
 use leafnode::{Dialed, Leafnode};
 use shard_client::Output;
+use storage::LogId;
 use storage_journal::JournalReplica;
 use storage_journal::random::Random;
 use storage_journal::sim::SimFs;
@@ -26,6 +27,7 @@ use crate::bucket::Bucket;
 use crate::clock::{Reading, timeout};
 use crate::limits::Limits;
 use crate::link::Link;
+use crate::staging::{BucketStreams, StreamChoice};
 use crate::transfers::Trigger;
 
 /// The number of voters of a shard.
@@ -45,8 +47,24 @@ const DATA_SHARDS: [u16; 8] = [1, 2, 3, 2, 1, 2, 2, 3];
 /// with that of [`DATA_SHARDS`], so all combinations occur.
 const WORKERS: [u16; 5] = [4, 1, 2, 4, 3];
 
-/// Whether consecutive seeds have an object tier. The length has no common factor with those above.
-const HAS_TIER: [bool; 7] = [false, true, false, true, false, false, true];
+/// The object tiers of consecutive seeds. The length has no common factor with those above.
+const TIERS: [TierUse; 7] = [
+    TierUse::None,
+    TierUse::BucketStreams(StreamChoice::Switched),
+    TierUse::None,
+    TierUse::BucketStreams(StreamChoice::All),
+    TierUse::None,
+    TierUse::None,
+    TierUse::Packs,
+];
+
+/// What a cluster stores in its bucket.
+#[derive(Clone, Copy, Debug)]
+enum TierUse {
+    None,
+    Packs,
+    BucketStreams(StreamChoice),
+}
 
 /// One value for each shard.
 #[derive(Debug, Default)]
@@ -83,6 +101,29 @@ pub enum PlantedFault {
     OwnDowntime,
     /// ADR 177: a follower reads records before it has applied the index of their permit.
     EarlyReplicaRead,
+    /// ADR 176: a placeholder is planned before the upload of its object has ended.
+    EarlyPlaceholder,
+    /// ADR 176: a placeholder names an object whose lease has ended.
+    ExpiredLease,
+    /// ADR 176: a staged object is released before packs hold its records.
+    EarlyRelease,
+    /// ADR 176: a staged object is released as an orphan while it is open.
+    EarlyOrphanRelease,
+    /// ADR 176: the marker of a transaction overtakes a batch that waits.
+    OvertakingMarker,
+}
+
+impl PlantedFault {
+    fn needs_bucket_streams(self) -> bool {
+        matches!(
+            self,
+            Self::EarlyPlaceholder
+                | Self::ExpiredLease
+                | Self::EarlyRelease
+                | Self::EarlyOrphanRelease
+                | Self::OvertakingMarker
+        )
+    }
 }
 
 /// The meaning of a log entry for the rule that skips groups.
@@ -268,6 +309,8 @@ pub(crate) struct Replica {
     pub(crate) tier: Option<&'static ObjectTier>,
     /// The reason why the last step of its uploader has failed.
     pub(crate) upload_error: Option<String>,
+    /// Tells the task of its stager the log of each append.
+    pub(crate) appends: Option<UnboundedSender<LogId>>,
     /// The epoch of its open kernel.
     pub(crate) epoch: Option<u64>,
 }
@@ -401,6 +444,8 @@ pub(crate) struct World {
     pub(crate) keeps_no_log: bool,
     /// The bucket of the object tier, if the cluster has one.
     pub(crate) bucket: Option<Arc<Bucket>>,
+    /// Its bucket streams, if it has some.
+    pub(crate) bucket_streams: Option<BucketStreams>,
     /// The description of the cluster, which all nodes share.
     pub(crate) topology: CurrentTopology,
 }
@@ -437,14 +482,7 @@ impl World {
         let data_shards = match planted {
             None => DATA_SHARDS[(seed % DATA_SHARDS.len() as u64) as usize],
             Some(PlantedFault::LostRelayPosition) => 2,
-            Some(
-                PlantedFault::EarlyAcknowledgement
-                | PlantedFault::AppliedGap
-                | PlantedFault::IgnoredEpochEnd
-                | PlantedFault::UnconfirmedRead
-                | PlantedFault::OwnDowntime
-                | PlantedFault::EarlyReplicaRead,
-            ) => 1,
+            Some(_) => 1,
         };
         // The planted faults do not involve workers, and their tests run many seeds.
         let workers = match planted {
@@ -470,6 +508,7 @@ impl World {
             has_weak_machine: false,
             keeps_no_log: false,
             bucket: None,
+            bucket_streams: None,
             topology,
         }
     }
@@ -489,10 +528,26 @@ impl World {
         Self { keeps_no_log: true, replace_after: Duration::from_secs(40), ..self }
     }
 
-    /// Adds an object tier to some seeds without a planted fault.
+    /// Adds an object tier to some seeds, and to all whose planted fault needs one.
     pub(crate) fn with_tier_of(self, seed: u64) -> Self {
-        let has_tier = self.planted.is_none() && HAS_TIER[(seed % HAS_TIER.len() as u64) as usize];
-        Self { bucket: has_tier.then(|| Arc::new(Bucket::new(self.random()))), ..self }
+        let tier = match self.planted {
+            None => TIERS[(seed % TIERS.len() as u64) as usize],
+            Some(fault) if fault.needs_bucket_streams() => {
+                TierUse::BucketStreams(StreamChoice::All)
+            }
+            Some(_) => TierUse::None,
+        };
+        let bucket_streams = match tier {
+            TierUse::None => return self,
+            TierUse::Packs => None,
+            TierUse::BucketStreams(choice) => Some(BucketStreams::choose(&self, choice)),
+        };
+        Self { bucket: Some(Arc::new(Bucket::new(self.random()))), bucket_streams, ..self }
+    }
+
+    /// Returns the streams that are bucket streams, if the run has some.
+    pub(crate) fn stream_choice(&self) -> Option<StreamChoice> {
+        self.bucket_streams.map(|streams| streams.choice)
     }
 
     /// Returns the world of a promoted standby. Its ids are above all that this one will use.
@@ -580,7 +635,11 @@ impl World {
     }
 
     pub(crate) fn count(&self, name: &'static str) {
-        *self.state().counts.entry(name).or_default() += 1;
+        self.add(name, 1);
+    }
+
+    pub(crate) fn add(&self, name: &'static str, amount: u64) {
+        *self.state().counts.entry(name).or_default() += amount;
     }
 
     pub(crate) fn process(&self, node: usize) -> Option<Process> {

@@ -1,10 +1,12 @@
 //! A short run of the simulation, and proof that it detects breaches of the rules.
 #![cfg(target_os = "linux")]
 
-use history::Guarantee::{self, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset};
+use history::Guarantee::{
+    self, NoAbortedRead, NoDuplicate, NoLoss, NoStaleRead, Progress, StableOffset,
+};
 use simulation::{
-    PlantedFault, run, run_failovers, run_handovers, run_promotion, run_services, run_tight,
-    run_transfers,
+    PlantedFault, StagedShare, run, run_failovers, run_handovers, run_promotion, run_services,
+    run_tight, run_transfers,
 };
 
 /// The situations that the seeds must reach.
@@ -30,6 +32,9 @@ const COVERAGE: &[&str] = &[
     "fallbacks to the leader",
     "fetches after a deletion",
     "deleted objects",
+    "deleted staged objects",
+    "downloads of staged objects",
+    "streams whose mode has changed",
     "lost packets",
     "waits for a full link",
     "equal digests",
@@ -55,17 +60,19 @@ const COVERAGE: &[&str] = &[
 #[test]
 fn cluster_keeps_its_guarantees_under_faults() {
     let mut missing = Vec::from(COVERAGE);
+    let mut share = StagedShare::default();
     for seed in 0..200 {
         let report = run(seed, None);
-        // The first three seeds have every kind of client, and one has an object tier.
+        // The first three seeds have every kind of client, and one has bucket streams.
         assert!(seed >= 3 || report == run(seed, None), "the replay of seed {seed} differs");
         assert_eq!(report.findings(), [""; 0], "seed {seed}");
         missing.retain(|name| report.counts.get(name).is_none_or(|count| *count == 0));
-        if seed >= 11 && missing.is_empty() {
+        share.add(report.staged_share());
+        if seed >= 11 && missing.is_empty() && share.percent() >= Some(50) {
             return;
         }
     }
-    panic!("the seeds have caused no {missing:?}");
+    panic!("the seeds have caused no {missing:?}, or have staged too little: {share:?}");
 }
 
 /// Each read of a service asks a quorum, so these seeds are slow. `make simulate` runs more.
@@ -133,6 +140,12 @@ fn assert_detected(fault: PlantedFault, expected: &[Guarantee]) {
     assert!(violations.any(|violation| expected.contains(&violation.guarantee)));
 }
 
+/// Like [`assert_detected`], for a finding of the simulation that contains a text.
+fn assert_reported(fault: PlantedFault, expected: &str) {
+    let mut failures = (0..400).flat_map(|seed| run(seed, Some(fault)).failures);
+    assert!(failures.any(|failure| failure.contains(expected)));
+}
+
 #[test]
 fn acknowledgement_before_sync_is_detected() {
     assert_detected(PlantedFault::EarlyAcknowledgement, &[NoLoss, StableOffset]);
@@ -140,8 +153,7 @@ fn acknowledgement_before_sync_is_detected() {
 
 #[test]
 fn group_applied_behind_a_gap_is_detected() {
-    let mut failures = (0..400).flat_map(|seed| run(seed, Some(PlantedFault::AppliedGap)).failures);
-    assert!(failures.any(|failure| failure.contains("another digest")));
+    assert_reported(PlantedFault::AppliedGap, "another digest");
 }
 
 #[test]
@@ -161,14 +173,35 @@ fn read_without_a_quorum_is_detected() {
 
 #[test]
 fn downtime_of_one_wrong_clock_is_detected() {
-    let mut failures =
-        (0..400).flat_map(|seed| run(seed, Some(PlantedFault::OwnDowntime)).failures);
-    assert!(failures.any(|failure| failure.contains("ms early")));
+    assert_reported(PlantedFault::OwnDowntime, "ms early");
 }
 
 #[test]
 fn replica_that_reads_before_it_has_applied_its_permit_is_detected() {
-    let mut failures =
-        (0..400).flat_map(|seed| run(seed, Some(PlantedFault::EarlyReplicaRead)).failures);
-    assert!(failures.any(|failure| failure.contains("after its deletion")));
+    assert_reported(PlantedFault::EarlyReplicaRead, "after its deletion");
+}
+
+#[test]
+fn placeholder_before_its_upload_is_detected() {
+    assert_reported(PlantedFault::EarlyPlaceholder, "which the bucket lacks");
+}
+
+#[test]
+fn placeholder_after_its_lease_is_detected() {
+    assert_reported(PlantedFault::ExpiredLease, "keeps the objects of its placeholders open");
+}
+
+#[test]
+fn release_before_the_packs_are_committed_is_detected() {
+    assert_reported(PlantedFault::EarlyRelease, "no object holds the batch");
+}
+
+#[test]
+fn release_of_an_open_object_as_an_orphan_is_detected() {
+    assert_reported(PlantedFault::EarlyOrphanRelease, "no object holds the batch");
+}
+
+#[test]
+fn marker_that_overtakes_a_waiting_batch_is_detected() {
+    assert_detected(PlantedFault::OvertakingMarker, &[NoAbortedRead]);
 }

@@ -139,7 +139,7 @@ impl TierEpoch {
     }
 
     /// Returns the id of the object with a name, or `None` if no uploader creates this name.
-    pub(crate) fn parse_name(&self, name: &str) -> Option<u64> {
+    pub fn parse_name(&self, name: &str) -> Option<u64> {
         let (_, file_name) = name.rsplit_once('/')?;
         let (stem, _) = file_name.split_once('.')?;
         let (epoch, number) = stem.split_once('-')?;
@@ -320,7 +320,7 @@ impl ObjectRow {
     }
 
     /// Returns the row that schedules the deletion of an object whose upload was not committed.
-    pub(crate) fn orphan(id: u64, delete_at_ms: i64) -> Self {
+    pub fn orphan(id: u64, delete_at_ms: i64) -> Self {
         Self { id, delete_at_ms: Some(delete_at_ms), ..Self::default() }
     }
 
@@ -360,7 +360,8 @@ impl ObjectRow {
         })
     }
 
-    pub(crate) fn put(&self) -> Op {
+    /// Returns the operation that stores the row.
+    pub fn put(&self) -> Op {
         let mut value = vec![VERSION];
         value.put_u64_le(self.length);
         value.put_i64_le(self.delete_at_ms.unwrap_or(i64::MAX));

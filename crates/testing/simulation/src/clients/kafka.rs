@@ -45,6 +45,12 @@ pub(super) fn string(text: &str) -> Vec<u8> {
     [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
 }
 
+/// Decodes a string. A null string is empty.
+pub(super) fn take_string(bytes: &mut Bytes) -> String {
+    let length = usize::try_from(bytes.get_i16()).unwrap_or(0);
+    String::from_utf8_lossy(&bytes.split_to(length)).into_owned()
+}
+
 /// A topic and the index of one of its partitions.
 #[derive(Clone, Copy)]
 pub(super) struct Partition(pub(super) &'static str, pub(super) u32);

@@ -9,7 +9,7 @@ use super::kafka::{self, Partition};
 use super::{Client, Socket, nats};
 use crate::world::NODES;
 
-const STREAM: &str = "removals";
+pub(super) const STREAM: &str = "removals";
 
 /// Deletes the middle one of three messages through JetStream, and at once reads them through Kafka.
 pub(super) async fn delete_and_read(client: Client) {

@@ -92,12 +92,19 @@ impl<'a> Instance<'a> {
 
         let numbers = SUBJECTS.map(|_| client.send_to_one_of(&SUBJECTS, None));
         self.complete(Step::AddPartitions).await?;
-        for number in numbers {
-            let batch = kafka::encode_batch(&client.payload(number), self.producer);
+        let batches = numbers.map(|number| {
             let partition = Partition(TOPIC, (number % SUBJECTS.len() as u64) as u32);
-            self.complete(Step::Produce(partition, &batch)).await?;
-        }
+            (partition, kafka::encode_batch(&client.payload(number), self.producer))
+        });
         self.producer.sequence += 1;
+
+        let is_healed = world.state().is_healed;
+        if world.bucket_streams.is_some() && !is_healed && world.below(3) == 0 {
+            return self.abort_during(&batches).await.inspect(|()| count(ABORTED));
+        }
+        for (partition, batch) in &batches {
+            self.complete(Step::Produce(*partition, batch)).await?;
+        }
         // The transaction stays open for a while, so that it overlaps others and moves.
         sleep(world.millis(0..1_500)).await;
 
@@ -116,6 +123,25 @@ impl<'a> Instance<'a> {
                 Some(())
             }
         }
+    }
+
+    /// Aborts while its batches can still wait for their upload, as a producer does whose requests
+    /// have timed out. The markers must not overtake them.
+    async fn abort_during(&mut self, batches: &[(Partition, Vec<u8>)]) -> Option<()> {
+        let world = &self.client.world;
+        let mut writer = self.client.connect("kafka", None).await;
+        for (partition, batch) in batches {
+            kafka::send_produce(&writer, Some(&self.client.name), *partition, batch);
+        }
+        sleep(world.millis(0..30)).await;
+        self.complete(Step::End { commits: false }).await?;
+
+        // A batch without a success could still join the next transaction of this epoch.
+        for (partition, _) in batches {
+            kafka::receive_produced(&mut writer, *partition).await?.ok()?;
+        }
+        world.count("transactions aborted with batches in flight");
+        Some(())
     }
 
     /// Repeats a request, on any node, until it succeeds or the producer is fenced.
