@@ -50,6 +50,16 @@ class Site:
         name = 'object_store_bytes_total{store="tier",direction="received"}'
         return sum(node.metric(f"robust_{name}") for node in self.cluster.nodes)
 
+    def run(self, *arguments):
+        done = run_cli(*arguments, "--config", self.node.config, timeout=60)
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def catalogs(self):
+        """Returns the directory and the time of each shard's recovery image."""
+        found = re.findall(r"(\w{32}).*shard (\d+), uploaded at (\S+)", self.run("restore", "--from-tier", "--list"))
+        return {int(shard): (name, time) for name, shard, time in found}
+
     def restart(self):
         self.node.start()
         self.cluster.settle()
@@ -105,15 +115,6 @@ def test_objects_outlive_their_shard_until_their_stream_is_deleted(site):
 
 @pytest.mark.parametrize("source", ["backup", "tier"])
 def test_restore_finds_a_moved_partition(site, source):
-    def run(*arguments):
-        done = run_cli(*arguments, "--config", site.node.config, timeout=60)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    def catalogs():
-        found = re.findall(r"(\w{32}).*shard (\d+), uploaded at (\S+)", run("restore", "--from-tier", "--list"))
-        return {int(shard): (name, time) for name, shard, time in found}
-
     site.fill(1)
     site.ctl.run("cluster", "add-shard", "--yes")
     site.move(2)
@@ -121,10 +122,10 @@ def test_restore_finds_a_moved_partition(site, source):
     # Each shard uploads its catalog after a start.
     site.node.stop()
     site.restart()
-    wait_until(lambda: [time > backup for _, time in catalogs().values()] == [True] * 3, "new catalogs", 30)
+    wait_until(lambda: [time > backup for _, time in site.catalogs().values()] == [True] * 3, "new catalogs", 30)
     site.node.kill()
     site.node.wipe()
-    run("restore", "--init", *(["--from-tier"] if source == "tier" else []))
+    site.run("restore", "--init", *(["--from-tier"] if source == "tier" else []))
     site.node.start()
     site.cluster.settle()
     assert site.shards() == [2]

@@ -76,9 +76,9 @@ def read_all(server, topic, isolation="read_committed", partition=0):
     return values
 
 
-def configure_group(server, group, configs):
+def configure_group(server, group, configs, login=None):
     entries = [ConfigEntry(*pair, incremental_operation=AlterConfigOpType.SET) for pair in configs.items()]
-    admin = AdminClient(settings(server))
+    admin = AdminClient(settings(server, login))
     for result in admin.incremental_alter_configs(
         [ConfigResource("group", group, incremental_configs=entries)]
     ).values():

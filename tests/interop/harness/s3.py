@@ -5,6 +5,7 @@ import json
 import os
 import signal
 import subprocess
+import urllib.parse
 import uuid
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path
@@ -85,11 +86,22 @@ class S3:
         finally:
             connection.close()
 
+    def sizes(self, prefix):
+        """Returns the size of each object below a prefix, by its key."""
+        sizes, query = {}, {"list-type": 2, "prefix": f"{prefix}/"}
+        while True:
+            status, body = self.request("GET", f"?{urllib.parse.urlencode(query)}")
+            assert status == 200, body
+            page = ElementTree.fromstring(body)
+            sizes |= {one.findtext("{*}Key"): int(one.findtext("{*}Size")) for one in page.findall("{*}Contents")}
+
+            if page.findtext("{*}IsTruncated") != "true":
+                return sizes
+            query["continuation-token"] = page.findtext("{*}NextContinuationToken")
+
     def keys(self, prefix):
-        """Returns the sorted keys of the first 1,000 objects below a prefix."""
-        status, body = self.request("GET", f"?list-type=2&prefix={prefix}/")
-        assert status == 200, body
-        return sorted(key.text for key in ElementTree.fromstring(body).findall(".//{*}Key"))
+        """Returns the sorted keys of the objects below a prefix."""
+        return sorted(self.sizes(prefix))
 
     def packs(self, prefix):
         """Returns the keys of the objects that have records."""
