@@ -345,6 +345,9 @@ bench-catch-up: build python-clients ## benchmarks: measure the bytes and the ti
 bench-zones: build clients ## benchmarks: count the bytes that cross zones, and the requests to the object store (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/cluster/zones.py --server $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)
 
+bench-bucket: build clients ## benchmarks: measure the cost, the delay and the availability of bucket streams (BENCH_ARGS=--help)
+	$(CACHE)/venv/bin/python bench/cluster/bucket.py --server $(CARGO_TARGET_DIR)/release/robust-server --check $(BENCH_ARGS)
+
 bench-volume: build clients ## benchmarks: count the bytes that gigabytes of records write to the disk, with the background work (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/storage/volume.py $(BENCH_ARGS)
 

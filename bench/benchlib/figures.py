@@ -52,6 +52,15 @@ def verdict(reached, text):
     return f"{'reached' if reached else 'MISSED'}: {text}"
 
 
+def figure(title, value, form, limit=None, minimum=None):
+    """Returns a row of a table with the columns for a measurement, its result, its target and the verdict."""
+    if limit is not None:
+        return [title, form.format(value), f"at most {form.format(limit)}", "met" if value <= limit else "MISSED"]
+    if minimum is not None:
+        return [title, form.format(value), f"at least {form.format(minimum)}", "met" if value >= minimum else "MISSED"]
+    return [title, form.format(value), "", ""]
+
+
 def brief(result):
     if "error" in result:
         return result["error"]

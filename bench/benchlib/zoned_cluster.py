@@ -1,4 +1,4 @@
-"""The cluster of `cluster/zones.py`, and the counts of its traffic between zones."""
+"""The cluster of `cluster/zones.py` and `cluster/bucket.py`, and the counts of its traffic between zones."""
 
 import collections
 import contextlib
@@ -6,6 +6,7 @@ import dataclasses
 import os
 import re
 
+from harness import kafka
 from harness.cluster import SECRET, SETTLE_TIMEOUT, Cluster
 from harness.s3 import to_toml
 from harness.server import preloaded
@@ -53,6 +54,13 @@ def samples(page, name, label):
     return sums
 
 
+def sockets():
+    """Yields the local and the remote address of each open TCP connection, with its process and its byte counts."""
+    for line in run("ss", "-tinpHO", "state", "established", capture_output=True, text=True).stdout.splitlines():
+        found = re.findall(r"(pid|bytes_acked|bytes_received)[=:](\d+)", line)
+        yield *line.split()[2:4], collections.Counter({name: int(count) for name, count in found})
+
+
 def zone_of(node):
     return node.settings["zone"]
 
@@ -97,15 +105,12 @@ class ZonedCluster:
     def socket_bytes(self):
         """Returns the bytes that the open connections between the nodes have sent, without retransmissions."""
         addresses = {node.cluster_address for node in self.nodes}
-        sockets = run("ss", "-tinpHO", "state", "established", capture_output=True, text=True).stdout.splitlines()
 
         # A node also connects to itself, so each connection is traced to the processes at both of its ends.
         ends = {}
-        for line in sockets:
-            local, remote = line.split()[2:4]
+        for local, remote, counts in sockets():
             if addresses & {local, remote}:
-                counts = dict(re.findall(r"(pid|bytes_acked)[=:](\d+)", line))
-                ends[local, remote] = counts.get("pid"), int(counts.get("bytes_acked", 0))
+                ends[local, remote] = counts["pid"], counts["bytes_acked"]
         return sum(
             sent
             for (local, remote), (pid, sent) in ends.items()
@@ -122,6 +127,16 @@ class ZonedCluster:
             for direction in ("sent", "received"):
                 traffic.kafka_bytes[zone_of(node)] += samples(page, f"{direction}_bytes_total", "protocol")["kafka"]
         return traffic
+
+    def crossings(self, client_zones):
+        """Returns the bytes between zones by purpose. `client_zones` has the zone of each Kafka client's process id."""
+        node_zones = {kafka.bootstrap(node): zone_of(node) for node in self.nodes}
+        crossed = self.traffic().purposes
+        for _, remote, counts in sockets():
+            zone = client_zones.get(counts["pid"])
+            if zone and zone != node_zones.get(remote):
+                crossed["clients"] += counts["bytes_acked"] + counts["bytes_received"]
+        return crossed
 
     def traffic_of(self, load):
         """Runs a function, and returns the traffic meanwhile."""

@@ -35,7 +35,7 @@ sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/inte
 import confluent_kafka
 from benchlib import page
 from benchlib.environment import ROOT, build, log_progress, machine, require_program, run
-from benchlib.figures import spread
+from benchlib.figures import figure, spread
 from benchlib.loads import java
 from benchlib.pipelined import mqtt_client, receive
 from benchlib.telemetry import await_acks, publishes, random_bytes, readings
@@ -55,13 +55,6 @@ TOPIC = "events"
 # The nodes' counts can differ from the kernel's by this share, because the two are not read at the same moment.
 COUNT_TOLERANCE = 0.02
 CPU_ROUNDS = 9
-
-
-def figure(title, value, form, limit=None):
-    """Returns a row of the table."""
-    if limit is None:
-        return [title, form.format(value), "", ""]
-    return [title, form.format(value), f"at most {form.format(limit)}", "met" if value <= limit else "MISSED"]
 
 
 def agreement(traffic):
