@@ -31,7 +31,7 @@ mod wal_scan;
 use std::io;
 use std::sync::Arc;
 
-pub use contents::{Contents, LogSummary};
+pub use contents::{Contents, LogSummary, SkippedOffsets};
 pub use inventory::{DataFileSummary, Inventory, ManifestSummary, TableSummary};
 pub use verify::VerifyReport;
 pub use wal_scan::SegmentSummary;

@@ -54,6 +54,15 @@ pub struct LogSummary {
     pub extents: usize,
 }
 
+/// The offsets whose records [`Contents::read`] has not returned.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SkippedOffsets {
+    /// Their records are damaged.
+    pub damaged: Vec<Range<Offset>>,
+    /// They belong to a bucket stream, and only the object tier has their records.
+    pub staged: Vec<Range<Offset>>,
+}
+
 impl DataDir {
     /// Loads the state. If the WAL is corrupt, this is the state before the first corruption, which
     /// [`Contents::corruptions`] reports.
@@ -168,7 +177,7 @@ impl Contents {
     }
 
     /// Passes the visible batches of a log to `take`, starting at `from`, until `take` breaks.
-    /// Returns the offsets that it has skipped because their records are damaged.
+    /// Returns the offsets that it has skipped.
     ///
     /// # Errors
     ///
@@ -178,12 +187,12 @@ impl Contents {
         log: LogId,
         from: Offset,
         take: &mut dyn FnMut(&StoredBatch) -> ControlFlow<()>,
-    ) -> Result<Vec<Range<Offset>>, ReadError> {
+    ) -> Result<SkippedOffsets, ReadError> {
         let bounds = self.read_state.state().bounds(log).ok_or(ReadError::NoLog)?;
         let mut from = from.max(bounds.first);
         let limits = ReadLimits { max_bytes: PAGE_BYTES, include_pinned: false };
 
-        let reader = self.read_state.reader(log);
+        let reader = self.read_state.reader(log).omitting_placeholders();
         while from < bounds.end {
             let batches = reader.query().read(log, from, limits)?;
             let Some(newest) = batches.last() else { break };
@@ -193,10 +202,11 @@ impl Contents {
             }
         }
 
+        let staged = reader.take_omitted();
         // Two pages can meet the same damage.
-        let mut skipped = Vec::from_iter(reader.into_skipped().map(|(_, offsets)| offsets));
-        skipped.dedup();
-        Ok(skipped)
+        let mut damaged = Vec::from_iter(reader.into_skipped().map(|(_, offsets)| offsets));
+        damaged.dedup();
+        Ok(SkippedOffsets { damaged, staged })
     }
 
     /// Returns the name and row count of each table.

@@ -88,6 +88,8 @@ pub(crate) struct LogReader<'a> {
     /// A span was unreadable or damaged. The remaining frames are read one by one, which confines
     /// the failure.
     has_span_failed: Cell<bool>,
+    /// The offsets of the placeholders that were left out, if the reader cannot reach the store.
+    omitted: Option<RefCell<Vec<Range<Offset>>>>,
 }
 
 impl<'a> LogReader<'a> {
@@ -114,7 +116,25 @@ impl<'a> LogReader<'a> {
             has_failed: Cell::new(false),
             span: RefCell::default(),
             has_span_failed: Cell::new(false),
+            omitted: None,
         }
+    }
+
+    /// Makes reads leave out the batches for which the disk has only a placeholder.
+    pub(crate) fn omitting_placeholders(self) -> Self {
+        Self { omitted: Some(RefCell::default()), ..self }
+    }
+
+    /// Returns the offsets that [`Self::omitting_placeholders`] has left out.
+    pub(crate) fn take_omitted(&self) -> Vec<Range<Offset>> {
+        self.omitted.as_ref().map_or_default(RefCell::take)
+    }
+
+    /// Returns `true` if the placeholder with these offsets is left out.
+    fn omit(&self, offsets: Range<Offset>) -> bool {
+        let Some(omitted) = &self.omitted else { return false };
+        storage::ranges::add(&mut omitted.borrow_mut(), offsets);
+        true
     }
 
     pub(super) fn for_copy(self, patch: Option<Arc<Patch>>) -> Self {
@@ -292,6 +312,9 @@ impl<'a> LogReader<'a> {
         found: &LocatedBatch<BatchLocation>,
         following: &[LocatedBatch<BatchLocation>],
     ) -> Result<Bytes, FetchError> {
+        if self.omit(found.base..found.last + 1) {
+            return Err(FetchError::Lost);
+        }
         let stored = self.fetch_stored(log, found, following)?;
         let placeholder = Placeholder::decode(&stored).expect("the location says what it has");
 
@@ -441,6 +464,9 @@ impl BatchSource<BatchLocation> for LogReader<'_> {
             }
 
             let next = batches.last().map_or(from, |last| last.last + 1);
+            batches.retain(|it| {
+                !(batch::is_placeholder(&it.bytes) && self.omit(it.base..it.last + 1))
+            });
             self.placeholders().replace_in(&mut batches, |stored| &mut stored.bytes)?;
             // The caller takes an empty list for the end of the extent.
             if !batches.is_empty() {

@@ -189,7 +189,7 @@ fn batches(contents: &Contents) -> VisibleBatches {
             shown.insert((log.log, batch.base), batch.bytes.to_vec());
             ControlFlow::Continue(())
         };
-        assert_eq!(contents.read(log.log, 0, &mut take).expect("readable"), []);
+        assert_eq!(contents.read(log.log, 0, &mut take).expect("readable").damaged, []);
     }
     shown
 }

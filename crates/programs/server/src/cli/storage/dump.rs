@@ -10,7 +10,7 @@ use clap::Args;
 use serde_json::json;
 use storage::batch::{self, BatchHeader, RecordView};
 use storage::{LogId, StoredBatch, StoredCursor};
-use storage_journal::inspect::{Contents, DataDir};
+use storage_journal::inspect::{Contents, DataDir, SkippedOffsets};
 
 use super::{
     CommandError, FormatArgs, OutputFormat, owner_text, owners, put_bytes, put_owner, text, time,
@@ -168,9 +168,18 @@ impl<W: Write> Dump<'_, W> {
             let skipped = read.unwrap_or_else(|error| {
                 self.intact = false;
                 print_error(&format!("failed to read the rest of log {}: {error}", log.0));
-                Vec::new()
+                SkippedOffsets::default()
             });
-            for offsets in skipped {
+            for offsets in skipped.staged {
+                print_error(&format!(
+                    "the records of log {} at the offsets {} to {} are only in the object tier, and \
+                     are not printed",
+                    log.0,
+                    offsets.start,
+                    offsets.end - 1
+                ));
+            }
+            for offsets in skipped.damaged {
                 self.intact = false;
                 print_error(&format!(
                     "skipped the offsets {} to {} of log {}, because their records are damaged",
