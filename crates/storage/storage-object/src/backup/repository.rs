@@ -251,6 +251,9 @@ impl Repository {
         // because the files can refer to it.
         let mut rows = ObjectRow::all(&**journal)?;
         rows.retain(|row| !released.contains(&row.id));
+        // A row without a length only schedules the deletion of an upload that nothing refers to,
+        // such as an unused id of a lease. Its object need not exist.
+        rows.retain(|row| row.length > 0);
         let objects = match (TierEpoch::of(&**journal)?, tier) {
             (Some(epoch), Some(tier)) => upload.objects(tier, epoch, &rows, report)?,
             (_, _) if rows.is_empty() => Vec::new(),
