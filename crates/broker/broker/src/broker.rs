@@ -73,6 +73,7 @@ use crate::sharding::relay::progress::ForwardProgress;
 use crate::sharding::shards::Shards;
 use crate::sharding::shards::shard_channels::ShardChannels;
 use crate::shared::SharedState;
+use crate::streams::bucket::BucketStreams;
 
 const SPOOL_LOGS: u32 = 4;
 
@@ -166,16 +167,23 @@ impl TenantBroker {
         if is_damaged {
             recovery::replace_lost_logs(&*engine, &catalog)?;
         }
+        let budget = Arc::new(MemoryAccount::new(options.budget.clone()));
+        let buckets = BucketStreams::new(options.node.get().bucket_support, budget.clone());
         let mut random = options.seed.short_value(0);
-        let default_row =
-            recovery::default_stream(&engine, &mut catalog, &mut random, options.default_stream)?;
-        let spool_row = system_stream(&engine, &mut catalog, &mut random, spool_settings())?;
-        let audit = recovery::audit_log(&engine, &mut catalog, &options)?;
+        let default_row = recovery::default_stream(
+            &engine,
+            &buckets,
+            &mut catalog,
+            &mut random,
+            options.default_stream,
+        )?;
+        let spool_row =
+            system_stream(&engine, &buckets, &mut catalog, &mut random, spool_settings())?;
+        let audit = recovery::audit_log(&engine, &buckets, &mut catalog, &options)?;
         if is_damaged {
             recovery::skip_orphaned_logs(&*engine, &mut catalog)?;
         }
 
-        let budget = Arc::new(MemoryAccount::new(options.budget.clone()));
         let default_stream =
             Arc::new(TargetStream { single_subject: false, ..target_stream_of(&default_row) });
         let batches = Arc::new(BatchCache::new(budget.clone()));
@@ -201,6 +209,7 @@ impl TenantBroker {
             counters: Counters::default(),
             commit_times: CommitTimes::new(options.statistics_clock),
             resources: Arc::new(ResourceMonitor::new(budget.clone())),
+            bucket_streams: Arc::new(buckets),
             workers: AtomicU16::new(1),
             handles: AtomicU16::new(1),
             broadcast_bytes: AtomicUsize::new(0),
@@ -296,6 +305,7 @@ impl TenantBroker {
             fan_outs: FanOuts::default(),
             broadcasts: Broadcasts::default(),
             suspended: HashSet::new(),
+            bucket_producers: hashbrown::HashMap::new(),
             unsubscribing: hashbrown::HashMap::new(),
             authenticating: HashSet::new(),
             direct_publishers: HashSet::new(),

@@ -262,6 +262,10 @@ pub(crate) enum OrderEvent {
     PublishWills { conn: ConnId, session: Box<[u8]>, wills: Vec<DueWill> },
     /// An attach has waited for the connection that had its session before a failover.
     Attach(Box<(ReplyTo, AttachSession)>),
+    /// A producer's write exceeds the limit of the writes to bucket streams that are in flight.
+    BucketWriteBegan(ConnId),
+    /// Such a write has ended.
+    BucketWriteEnded(ConnId),
 }
 
 /// The events of messages that are delivered in slices.

@@ -50,6 +50,7 @@ use crate::sharding::shards::message::Scope;
 use crate::sharding::shards::placement::CatalogChange;
 use crate::sharding::shards::{HAS_SHARDS, Shards};
 use crate::streams::StreamEvent;
+use crate::streams::bucket::BucketStreams;
 use crate::streams::source::PartitionSource;
 
 /// Converts the result of a write to an event.
@@ -78,6 +79,7 @@ pub(crate) struct SharedState {
     pub(crate) counters: Counters,
     pub(crate) commit_times: CommitTimes,
     pub(crate) resources: Arc<ResourceMonitor>,
+    pub(crate) bucket_streams: Arc<BucketStreams>,
     /// The number of I/O workers, which divide the logs among them.
     pub(crate) workers: AtomicU16,
     /// The number of handles. Those of the I/O workers come first.

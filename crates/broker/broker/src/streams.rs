@@ -2,6 +2,7 @@
 
 pub(crate) mod batches;
 pub(crate) mod bookmarks;
+pub(crate) mod bucket;
 pub(crate) mod commits;
 pub(crate) mod compaction;
 pub(crate) mod contents;

@@ -590,10 +590,19 @@ impl Tenants {
     /// Stops the deliveries of stored and queued messages for good, and submits the buffered
     /// acknowledgements of all tenants. Requests can still be executed afterwards.
     pub fn stop_deliveries(&self, now: Now) {
+        self.stop_staging();
         self.store_usage();
         for broker in self.brokers() {
             broker.stop_deliveries();
             broker.flush(now);
+        }
+    }
+
+    /// Replicates the present and all later writes to bucket streams, so that neither a handover nor
+    /// a shutdown waits for the object store (ADR 176). It does not block.
+    pub fn stop_staging(&self) {
+        for broker in self.brokers() {
+            broker.shared.bucket_streams.stop(&*broker.shared.engine);
         }
     }
 

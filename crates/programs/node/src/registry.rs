@@ -29,6 +29,18 @@ mod state;
 
 pub use state::{ServerState, ServerStateError};
 
+/// Returns the streams that can be bucket streams. In a test build with an object tier, the
+/// environment variable `ROBUST_TEST_BUCKET_STREAMS` makes all streams such.
+pub(crate) fn bucket_support(config: &config::Config) -> broker_api::BucketSupport {
+    if !config.has_tier() {
+        broker_api::BucketSupport::Unavailable
+    } else if cfg!(debug_assertions) && std::env::var_os("ROBUST_TEST_BUCKET_STREAMS").is_some() {
+        broker_api::BucketSupport::Forced
+    } else {
+        broker_api::BucketSupport::Optional
+    }
+}
+
 /// Returns a tenant's coordinators that belong to no protocol.
 pub fn coordinators() -> Vec<Box<dyn broker_api::Coordinator>> {
     vec![

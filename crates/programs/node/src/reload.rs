@@ -512,6 +512,7 @@ pub fn node(config: &Config, validated: &ValidatedConfig, cluster_id: String) ->
         domain: Some(config.jetstream.domain.clone()).filter(|domain| !domain.is_empty()),
         accepts_sites: has_leaf_listener(config),
         stream_limits: config.jetstream.limits(),
+        bucket_support: crate::registry::bucket_support(config),
         topology: broker_api::CurrentTopology::default(),
         channel_totals: Arc::default(),
     }

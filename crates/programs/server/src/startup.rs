@@ -566,6 +566,7 @@ fn run_single_node(
     wait_for_shutdown(signals, &node.config, &server.status, &config.node, &driver, &audit);
 
     systemd::stopping();
+    kernel.tenants.stop_staging();
     driver.drain();
     admin_http::flush_history(&server.status);
     kernel.tenants.flush(read_clocks());

@@ -142,8 +142,8 @@ pub use resource_policy::{
     AppliedPolicies, PolicyDefinition, PolicyKind, PolicyValue, ResourcePolicy,
 };
 pub use retention::{
-    Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT, PER_SUBJECT_MAX,
-    Retention,
+    BucketSupport, Cleanup, Compaction, DELETE_RETENTION_MS, Durability, MIN_DIRTY_PERCENT,
+    PER_SUBJECT_MAX, Retention,
 };
 pub use round_trip::{RoundTripCounts, RoundTrips};
 pub use rules::{Compression, RecordRules, SchemaRegistry, TopicDefaults};

@@ -51,6 +51,18 @@ pub struct Retention {
     pub rules: Option<std::sync::Arc<crate::RecordRules>>,
 }
 
+/// The streams of a server that can be bucket streams (ADR 176).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum BucketSupport {
+    /// None, because the server has no object tier.
+    Unavailable,
+    /// Those with [`Retention::is_bucket_stream`].
+    #[default]
+    Optional,
+    /// All that store the messages of clients on the disk, whatever their settings. Only tests use it.
+    Forced,
+}
+
 /// The point at which an append is acknowledged, which determines the data that a crash can lose.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, wire::Wire)]
 pub enum Durability {

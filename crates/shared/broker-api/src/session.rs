@@ -331,6 +331,8 @@ pub struct Node {
     pub accepts_sites: bool,
     /// The limits on the streams of each tenant.
     pub stream_limits: crate::StreamLimits,
+    /// The streams that can be bucket streams.
+    pub bucket_support: crate::BucketSupport,
     /// The nodes of the cluster.
     pub topology: crate::CurrentTopology,
     /// The counters that the channels of all sessions share.

@@ -37,6 +37,8 @@ pub struct TenantHandle {
     pub(crate) broadcasts: Broadcasts,
     /// The publishers whose requests wait for broadcasts.
     pub(crate) suspended: HashSet<ConnId>,
+    /// The producers whose requests wait for writes to bucket streams, with the number of those.
+    pub(crate) bucket_producers: HashMap<ConnId, i32>,
     /// The unsubscribe requests that wait for broadcasts, with their subscription numbers.
     pub(crate) unsubscribing: HashMap<ConnId, (ReplyTo, u32)>,
     /// Connections whose authentication is in progress.

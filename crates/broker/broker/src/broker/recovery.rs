@@ -44,6 +44,7 @@ use crate::routing::router::SubjectRouter;
 use crate::routing::target::target_stream_of;
 use crate::shared::SharedState;
 use crate::streams::bookmarks;
+use crate::streams::bucket::BucketStreams;
 use crate::streams::producer_ids::{PRODUCER_KEY, ProducerIds};
 use crate::streams::registry::{durability_of, store_stream};
 use crate::streams::retention::log_policy;
@@ -281,6 +282,7 @@ impl TenantState {
         for stream in self.catalog.streams() {
             reconcile_log_policies(
                 &*shared.engine,
+                &shared.bucket_streams,
                 stream,
                 |log| shared.shards.is_local(log),
                 &mut ops,
@@ -398,7 +400,13 @@ impl TenantState {
             let changed = details::of_stream(Some(old), &new);
             tracing::warn!("the configuration replaces settings of stream {name:?}: {changed}");
 
-            store_stream(&mut self.catalog, &cx.shared.shards, &new, ops);
+            store_stream(
+                &mut self.catalog,
+                &cx.shared.shards,
+                &cx.shared.bucket_streams,
+                &new,
+                ops,
+            );
             self.stream_handler().record_rule_creators(
                 cx,
                 &new.name,
@@ -518,11 +526,12 @@ impl TenantState {
 /// because the log is new or was created by a version without policies.
 fn reconcile_log_policies(
     engine: &dyn Engine,
+    bucket_streams: &BucketStreams,
     stream: &Stream,
     is_local: impl Fn(LogId) -> bool,
     ops: &mut Vec<Op>,
 ) {
-    let policy = log_policy(stream);
+    let policy = log_policy(stream, bucket_streams);
     for log in stream.logs.iter().map(|log| LogId(*log)).filter(|log| is_local(*log)) {
         let present = engine.retention(log).unwrap_or_default();
         if present != policy {
@@ -634,6 +643,7 @@ fn write_at_start(engine: &dyn Engine, mut ops: Vec<Op>) -> Result<(), OpenError
 /// Opens the audit log, and gives its stream the configured limits if that exists.
 pub(super) fn audit_log(
     engine: &Arc<dyn Engine>,
+    bucket_streams: &BucketStreams,
     catalog: &mut Catalog,
     options: &TenantOptions,
 ) -> Result<AuditLog, OpenError> {
@@ -643,6 +653,7 @@ pub(super) fn audit_log(
         // The stream exists, so the generator and the number of partitions are not used.
         system_stream(
             engine,
+            bucket_streams,
             catalog,
             &mut 0,
             SystemStream { name, partitions: 0, retention, durability },
@@ -660,6 +671,7 @@ pub(super) fn audit_log(
 /// made at run time survives a restart.
 pub(super) fn default_stream(
     engine: &Arc<dyn Engine>,
+    bucket_streams: &BucketStreams,
     catalog: &mut Catalog,
     random: &mut u64,
     configured: DefaultStream,
@@ -685,7 +697,7 @@ pub(super) fn default_stream(
 
     let durability = configured.durability;
     let settings = SystemStream { name: DEFAULT_STREAM, partitions, retention, durability };
-    let stream = system_stream(engine, catalog, random, settings)?;
+    let stream = system_stream(engine, bucket_streams, catalog, random, settings)?;
 
     let value = Bytes::from([max_age, max_bytes].concat());
     if old_row != value {
@@ -729,6 +741,7 @@ pub(super) fn skip_orphaned_logs(
 /// Returns an internal stream, creating it or updating its retention as needed.
 pub(super) fn system_stream(
     engine: &Arc<dyn Engine>,
+    bucket_streams: &BucketStreams,
     catalog: &mut Catalog,
     random: &mut u64,
     wanted: SystemStream,
@@ -767,7 +780,7 @@ pub(super) fn system_stream(
     }
 
     let is_local = |_: LogId| true;
-    reconcile_log_policies(&**engine, &stream, is_local, &mut ops);
+    reconcile_log_policies(&**engine, bucket_streams, &stream, is_local, &mut ops);
     if !ops.is_empty() {
         write_at_start(&**engine, ops)?;
     }

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::iter::Enumerate;
 use std::vec;
 
+use broker_api::ConnId;
 use hashbrown::HashMap;
 use storage::batch::RecordView;
 use storage::{Committed, LogId, SubmitError};
@@ -54,7 +55,20 @@ impl LogCommit {
         }
     }
 
-    fn bytes(&self) -> usize {
+    /// Returns the clients that have sent the records. One can be listed several times.
+    pub(crate) fn producers(&self) -> Vec<ConnId> {
+        match self {
+            Self::Publishes(batch) => {
+                batch.publishes.iter().filter_map(PendingPublish::conn).collect()
+            }
+            Self::Append(pending) => vec![pending.reply_to.conn],
+            // Their senders limit themselves, because they wait for the replies.
+            Self::Copied(_) | Self::Released(..) | Self::Relayed(_) => Vec::new(),
+        }
+    }
+
+    /// Returns the estimated memory in bytes.
+    pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Publishes(batch) => batch.publishes.iter().map(PendingPublish::size).sum(),
             Self::Append(pending) => size_of::<PendingAppend>() + pending.batch.len(),

@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 
 use broker_api::{ConnId, PublishStage};
 use hashbrown::HashMap;
+use storage::LogId;
 
 use crate::context::sink::ReplyTo;
 
@@ -98,6 +99,14 @@ impl<T> PublishOrder<T> {
         (ticket, publisher.held.drain(..).map(|(message, _)| message).collect())
     }
 
+    /// Notes the log of the ordered write that begins next. Returns that of the publisher's last
+    /// one, if it is another log and the write can still be in flight.
+    pub(crate) fn switch_ordered_log(&mut self, conn: ConnId, log: LogId) -> Option<LogId> {
+        let publisher = self.publishers.entry(conn).or_default();
+        let previous = publisher.ordered_log.replace(log)?;
+        (previous != log && publisher.ordered_writes > 0).then_some(previous)
+    }
+
     /// Records that the message of a write was delivered, or that the write has failed.
     pub(crate) fn end_write(&mut self, ticket: WriteTicket) {
         let Some(publisher) = self.publishers.get_mut(&ticket.conn) else {
@@ -144,6 +153,8 @@ impl<T> PublishOrder<T> {
 struct Publisher<T> {
     writes: u32,
     ordered_writes: u32,
+    /// The log of the last ordered write. It is noted only if the tenant has bucket streams.
+    ordered_log: Option<LogId>,
     /// The messages since the last ordered write, each with its size in bytes.
     held: VecDeque<(T, usize)>,
     successors: Vec<Successor>,

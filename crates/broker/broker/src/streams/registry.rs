@@ -6,6 +6,7 @@ use catalog::{Catalog, Stream, View};
 use model::filter::Filter;
 use storage::{LogId, Op, WriteMode};
 
+use super::bucket::BucketStreams;
 use super::retention::log_policy;
 use super::source::PartitionSource;
 use crate::context::tables::{DEFAULT_STREAM, SPOOL, catalog_ops};
@@ -87,6 +88,7 @@ pub(crate) fn is_compacted(
 pub(crate) fn store_stream(
     catalog: &mut Catalog,
     shards: &Shards,
+    bucket_streams: &BucketStreams,
     stream: &Stream,
     ops: &mut Vec<Op>,
 ) {
@@ -105,7 +107,7 @@ pub(crate) fn store_stream(
     }
 
     ops.extend(catalog_ops(changes));
-    let policy = log_policy(stream);
+    let policy = log_policy(stream, bucket_streams);
     let local = stream.logs.iter().map(|log| LogId(*log)).filter(|log| shards.is_local(*log));
     ops.extend(local.map(|log| Op::SetRetention { log, policy: policy.clone() }));
 }

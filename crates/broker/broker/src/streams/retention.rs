@@ -14,6 +14,7 @@ use catalog::{Catalog, Stream};
 use storage::{DiscardPolicy, LogId, Op, RemovalReason, RetentionPolicy, WriteMode};
 
 use super::StreamEvent;
+use super::bucket::BucketStreams;
 use super::measurement::{Measurement, MeasurementWaiter};
 use crate::context::reserved_logs::{RESERVED_LOGS, count_sizes_op};
 use crate::context::tables::SPOOL;
@@ -192,11 +193,16 @@ fn expire_producers(cx: &impl EventContext<StreamEvent>, log: LogId, idle_ms: u6
 }
 
 /// Returns the engine's retention policy for the logs of a stream.
-pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
+pub(crate) fn log_policy(stream: &Stream, bucket_streams: &BucketStreams) -> RetentionPolicy {
+    let bucket_stream = bucket_streams.register(stream);
     if stream.name == SPOOL {
         // The spool stores messages only for queues. With a limit of 0, it has no visible records,
         // and keeps only those that a queue pins.
-        return RetentionPolicy { max_records: Some(0), ..RetentionPolicy::default() };
+        return RetentionPolicy {
+            max_records: Some(0),
+            bucket_stream,
+            ..RetentionPolicy::default()
+        };
     }
 
     let retention = &stream.retention;
@@ -216,8 +222,7 @@ pub(crate) fn log_policy(stream: &Stream) -> RetentionPolicy {
         local_max_bytes: retention.local_max_bytes,
         erase_within_ms: retention.rules.as_ref().and_then(|rules| rules.erase_within_ms),
         is_in_recovery_image: false,
-        // The id is random, so half of it tells the streams of a tenant apart.
-        bucket_stream: retention.is_bucket_stream.then(|| u128::from_le_bytes(stream.id) as u64),
+        bucket_stream,
     }
 }
 

@@ -20,6 +20,7 @@ mod backpressure;
 mod bans;
 mod bounded_steps;
 mod broadcasts;
+mod bucket_streams;
 mod catch_up;
 mod cold_reads;
 mod compaction;

@@ -32,7 +32,8 @@ pub enum HandoverAction {
 
 impl HandoverAction {
     /// The actions of a handover in order. They leave no request unanswered and no delivery unrecorded.
-    pub const SEQUENCE: [Self; 4] = [
+    pub const SEQUENCE: [Self; 5] = [
+        Self::Call(|tenants, _| tenants.stop_staging()),
         Self::Exchange(HandoverStep::HoldRequests),
         Self::Call(Tenants::freeze),
         Self::CallBlocking(Tenants::record_handover),

@@ -17,7 +17,7 @@ use model::generated_names::is_generated_queue;
 use model::record::Exchange;
 use model::subject::Subject;
 use security::{Action, FilterCoverage, Permissions, ResourceKind, Symbol};
-use storage::{Bounds, LogId};
+use storage::{Bounds, LogId, RoutedBytes};
 
 use crate::auth::permissions::{DeniedSubjects, PermissionChecks, listing_steps};
 use crate::broker::TenantBroker;
@@ -103,6 +103,8 @@ pub struct StreamSummary {
     pub partitions: Vec<Bounds>,
     /// The shard of each partition.
     pub shards: Vec<broker_api::ShardId>,
+    /// The payload bytes that the present leaders have received while this was a bucket stream.
+    pub routed_bytes: RoutedBytes,
 }
 
 /// A summary of a queue.
@@ -255,8 +257,10 @@ impl TenantHandle {
                     Some(bounds) if !hides_bounds => bounds,
                     Some(_) | None => Bounds::default(),
                 };
+                let own_logs = if is_filter_view { &[][..] } else { &stream.logs[..] };
                 StreamSummary {
                     has_server_data,
+                    routed_bytes: self.routed_bytes(own_logs),
                     shards: stream.logs.iter().map(|log| shards.shard_of(LogId(*log))).collect(),
                     partitions: stream.logs.iter().map(visible_bounds).collect(),
                     durability: if is_filter_view { None } else { Some(stream.durability) },
@@ -275,6 +279,7 @@ impl TenantHandle {
                 let retention = view_retention(&self.broker.lock().catalog, &filters, &[log.0]);
                 StreamSummary {
                     shards: vec![shards.shard_of(log)],
+                    routed_bytes: RoutedBytes::default(),
                     name,
                     internal: false,
                     has_server_data: false,
@@ -286,6 +291,20 @@ impl TenantHandle {
                 }
             }
         }
+    }
+
+    /// Adds up the payload bytes of partitions on all shards.
+    fn routed_bytes(&self, logs: &[u64]) -> RoutedBytes {
+        let shared = &self.broker.shared;
+        let mut sum = RoutedBytes::default();
+        for log in logs.iter().map(|log| LogId(*log)) {
+            let routes = match shared.shards.is_local(log) {
+                true => shared.bucket_streams.routes(&*shared.engine, log),
+                false => shared.shards.reports().routes(log).to_vec(),
+            };
+            routes.into_iter().for_each(|(route, bytes)| sum.add(route, bytes));
+        }
+        sum
     }
 
     /// Returns a page of the queues whose names sort after `after`.

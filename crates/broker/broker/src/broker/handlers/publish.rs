@@ -23,6 +23,7 @@
 mod atomic;
 pub(crate) mod batch;
 pub(crate) mod broadcast;
+mod bucket;
 pub(crate) mod builder;
 pub(crate) mod commit;
 pub(crate) mod delayed;

@@ -41,7 +41,7 @@ use model::system_subjects::AdminSubject;
 use security::{Action, ResourceKind};
 use storage::{LogId, Op, WriteMode};
 
-use self::alter::{check_processing, check_uploaded, encoded_requester};
+use self::alter::{check_bucket, check_processing, check_uploaded, encoded_requester};
 use self::filter_view::{NO_OWN_RECORDS, NO_OWN_SETTINGS};
 use super::access::admission::{Lifetime, ROW_BYTES};
 use super::capture::{
@@ -396,8 +396,9 @@ impl StreamHandler<'_> {
 
         let requested = StreamRef::Name(declaration.name.clone());
         if declaration.dry_run {
-            let reply = match self.catalog.check_stream(declaration) {
-                Ok(_) => {
+            let checked = self.catalog.check_stream(declaration);
+            let reply = match checked.and_then(|_| check_bucket(cx, declaration)) {
+                Ok(()) => {
                     let status = self.dry_run_status(cx, requested, declaration);
                     Reply::Declared(Declared::Stream(Box::new(status)))
                 }
@@ -562,6 +563,7 @@ impl StreamHandler<'_> {
 
         let mut retention = declaration.retention.clone();
         complete_retention(self.coordinators, &mut retention)?;
+        check_bucket(cx, declaration)?;
         add_partitions::check_partitions(cx, declaration.partitions)?;
         check_processing(&declaration.options, self.partitions(cx, declaration) as usize)?;
         self.owners.check(&cx.shared.authorizer, cx.requester, OwnedKind::Stream)?;

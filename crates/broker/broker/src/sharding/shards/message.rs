@@ -153,6 +153,8 @@ pub(crate) enum TenantMessage {
 #[cfg_attr(feature = "cluster", derive(wire::Wire))]
 pub(crate) struct Report {
     pub(crate) logs: Vec<(u64, LogReport)>,
+    /// The logs of bucket streams, with the bytes that have taken each route.
+    pub(crate) routes: Vec<(u64, Vec<(storage::PayloadRoute, u64)>)>,
     /// The ids of views, with their start and end offsets.
     pub(crate) views: Vec<([u8; 16], u64, u64)>,
     pub(crate) consumers: Option<ConsumerReport>,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use broker_api::ShardId;
 use hashbrown::HashMap;
-use storage::{Bounds, Engine, LogId};
+use storage::{Bounds, Engine, LogId, PayloadRoute};
 
 use super::message::{ConsumerReport, ExhaustedQuotas, Report};
 use crate::context::promotion_gaps::promotion_gaps;
@@ -69,6 +69,8 @@ impl LogReport {
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     logs: HashMap<LogId, LogReport>,
+    /// The payload bytes of the partitions of bucket streams.
+    routes: HashMap<LogId, Vec<(PayloadRoute, u64)>>,
     views: HashMap<[u8; 16], (u64, u64)>,
     consumers: BTreeMap<ShardId, ConsumerReport>,
     /// The timestamps of records, by log and offset, that monitoring has asked for.
@@ -88,6 +90,11 @@ impl Reports {
     /// Returns `true` if the partition has had a report.
     pub(crate) fn has_log(&self, log: LogId) -> bool {
         self.logs.contains_key(&log)
+    }
+
+    /// Returns the routes that the payloads of a partition have taken, with their bytes.
+    pub(crate) fn routes(&self, log: LogId) -> &[(PayloadRoute, u64)] {
+        self.routes.get(&log).map_or_default(Vec::as_slice)
     }
 
     /// Returns the start and end offsets of a view.
@@ -113,6 +120,7 @@ impl Reports {
     /// Stores the figures of a report.
     pub(crate) fn apply(&mut self, from: ShardId, report: &Report) {
         self.logs.extend(report.logs.iter().map(|(log, figures)| (LogId(*log), *figures)));
+        self.routes.extend(report.routes.iter().map(|(log, routes)| (LogId(*log), routes.clone())));
         self.views.extend(report.views.iter().map(|(id, first, end)| (*id, (*first, *end))));
         if let Some(consumers) = &report.consumers {
             self.consumers.insert(from, consumers.clone());
@@ -122,6 +130,7 @@ impl Reports {
     /// Reduces the current figures of this host to the changes. Returns `false` if there are none.
     pub(crate) fn keep_changes(&mut self, own: ShardId, report: &mut Report) -> bool {
         report.logs.retain(|(log, figures)| self.logs.get(&LogId(*log)) != Some(figures));
+        report.routes.retain(|(log, routes)| self.routes(LogId(*log)) != routes);
         report.views.retain(|(id, first, end)| self.view(id) != Some((*first, *end)));
         report.consumers.take_if(|consumers| self.consumers.get(&own) == Some(&*consumers));
 
@@ -134,6 +143,7 @@ impl Reports {
 
         self.apply(own, report);
         !report.logs.is_empty()
+            || !report.routes.is_empty()
             || !report.views.is_empty()
             || report.consumers.is_some()
             || report.traffic.iter().any(|growth| *growth > 0)
@@ -142,6 +152,7 @@ impl Reports {
     /// Makes the next report of this host complete.
     pub(crate) fn forget_sent(&mut self) {
         self.logs = HashMap::new();
+        self.routes = HashMap::new();
         self.views = HashMap::new();
         self.consumers = BTreeMap::new();
     }
@@ -149,6 +160,7 @@ impl Reports {
     pub(crate) fn forget_logs(&mut self, logs: &[u64]) {
         for log in logs {
             self.logs.remove(&LogId(*log));
+            self.routes.remove(&LogId(*log));
         }
     }
 

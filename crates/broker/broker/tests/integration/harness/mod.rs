@@ -160,6 +160,7 @@ pub struct TestConfig {
     pub limits: model::limits::Limits,
     /// The tenant of the protocol that all connections use.
     pub protocol_tenant: Option<&'static str>,
+    pub bucket_support: broker_api::BucketSupport,
 }
 
 impl Default for TestConfig {
@@ -183,6 +184,7 @@ impl Default for TestConfig {
             topology: broker_api::CurrentTopology::default(),
             limits: node().limits,
             protocol_tenant: None,
+            bucket_support: broker_api::BucketSupport::Optional,
             budget: Arc::default(),
         }
     }
@@ -194,6 +196,7 @@ impl TestConfig {
             node: Node {
                 topology: self.topology.clone(),
                 limits: self.limits,
+                bucket_support: self.bucket_support,
                 protocol_tenants: self
                     .protocol_tenant
                     .iter()

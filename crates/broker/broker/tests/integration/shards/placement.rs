@@ -14,6 +14,7 @@ use storage::{Engine, LogId};
 
 use super::cluster::{TestCluster, shard};
 use crate::authorization::stream;
+use crate::bucket_streams::{alteration, bucket, bucket_logs};
 use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestConfig, conn, memory, message};
 use crate::publish::{append, name, read_from, records};
@@ -156,6 +157,16 @@ fn changed_retention_applies_on_the_shard_of_the_partition() {
     cluster.advance_seconds(1);
     let bounds = summary(&mut cluster, "orders").partitions[0];
     assert_eq!((bounds.first, bounds.end, bounds.records), (1, 2, 1));
+}
+
+#[test]
+fn bucket_setting_reaches_the_logs_on_all_shards() {
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(partitioned("orders", 12));
+    for (is_bucket_stream, logs) in [(true, [0, 4, 4, 4]), (false, [0; 4])] {
+        cluster.request(0, CLIENT, alteration("orders", bucket(is_bucket_stream))).unwrap();
+        assert_eq!([0, 1, 2, 3].map(|index| bucket_logs(&*cluster.kernels[index].engine)), logs);
+    }
 }
 
 #[test]

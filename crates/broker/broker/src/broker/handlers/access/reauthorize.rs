@@ -388,7 +388,13 @@ impl TenantState {
                 &stream.options,
                 &mut ops,
             );
-            store_stream(&mut self.catalog, &cx.shared.shards, &stream, &mut ops);
+            store_stream(
+                &mut self.catalog,
+                &cx.shared.shards,
+                &cx.shared.bucket_streams,
+                &stream,
+                &mut ops,
+            );
             register_capture(cx, &stream);
 
             // If the write fails, the next start removes the rule again.

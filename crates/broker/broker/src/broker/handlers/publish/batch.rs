@@ -192,7 +192,7 @@ impl TenantHandle {
         // A ticket keeps the publisher's later unstored messages from reaching subscribers before
         // this write. A message addressed to a queue has no subscribers, and so needs none.
         if publish.message.subject().is_some() {
-            self.take_batch_ticket(cx, conn, log);
+            self.take_batch_ticket(cx, conn, log, is_captured);
         }
 
         self.batch.push(publish);
@@ -222,12 +222,19 @@ impl TenantHandle {
     /// Takes a ticket, which keeps the publisher's later messages behind the write of the batch.
     /// Adjacent publishes of a connection share one.
     #[inline]
-    fn take_batch_ticket(&mut self, cx: &mut RequestContext<'_>, conn: ConnId, log: LogId) {
+    fn take_batch_ticket(
+        &mut self,
+        cx: &mut RequestContext<'_>,
+        conn: ConnId,
+        log: LogId,
+        is_captured: bool,
+    ) {
         if self.batch.tickets.last().is_some_and(|ticket| ticket.conn == conn) {
             return;
         }
 
-        let is_ordered = cx.shared.worker_of(log) == cx.shared.default_worker();
+        let worker = cx.shared.worker_of(log);
+        let is_ordered = self.enter_order(cx.shared, conn, Some(log), worker, is_captured);
         let (ticket, held) = self.order.begin_write(conn, is_ordered);
         debug_assert!(held.is_empty(), "a publish that follows held messages has its own write");
         self.batch.tickets.push(ticket);

@@ -85,6 +85,8 @@ impl TenantHandle {
                 self.reply_to_batch(cx, &publishes, tickets);
             }
             OrderEvent::Release(conn) => self.continue_release(cx, conn),
+            OrderEvent::BucketWriteBegan(conn) => self.count_bucket_writes(cx, conn, 1),
+            OrderEvent::BucketWriteEnded(conn) => self.count_bucket_writes(cx, conn, -1),
 
             OrderEvent::Attach(delayed) => {
                 let (reply_to, attach) = *delayed;

@@ -13,6 +13,7 @@
 use broker_api::ConnId;
 use storage::{Committed, LogId, SubmitError};
 
+use super::bucket::BucketWrite;
 use super::builder::WriteBuilder;
 use crate::broker::handle::TenantHandle;
 use crate::context::metrics::add;
@@ -65,9 +66,12 @@ impl WriteBuilder {
         let has_extra_events = !earlier_deliveries.is_empty() || !record_workers.is_empty();
         let sender = has_extra_events.then(|| (shared.events.clone(), shared.default_worker()));
 
+        let bucket_write = BucketWrite::begin(shared, &self.records);
+        let can_wait = bucket_write.is_some();
         let mut write = Box::new(PendingWrite::new(self.records, self.effect));
         // The engine calls this in commit order, so each worker gets its records in that order.
         let complete = move |result: Result<Committed, SubmitError>| {
+            drop(bucket_write);
             write.complete(result);
             let Some((sender, default_worker)) = sender else { return EventKind::Written(write) };
 
@@ -91,6 +95,9 @@ impl WriteBuilder {
         } else {
             shared.submit_as(self.kind, self.ops, self.mode, worker, complete);
         }
+        if can_wait && shared.bucket_streams.is_stopping() {
+            shared.bucket_streams.end_waits(&*shared.engine);
+        }
     }
 }
 
@@ -102,15 +109,6 @@ fn batch_for_ticket(records: &mut [PendingRecord]) -> Option<&mut PendingBatch> 
     batches.rfind(|batch| {
         batch.visibility == Visibility::AtCommit && batch.publishes[0].message.subject().is_some()
     })
-}
-
-/// Returns `true` if a later write to the default stream can commit before one to `log`, because that
-/// waits for the bucket (ADR 176).
-#[cold]
-fn can_be_overtaken(shared: &SharedState, log: Option<LogId>) -> bool {
-    log.filter(|log| !shared.default_stream.logs.contains(log))
-        .and_then(|log| shared.engine.retention(log))
-        .is_some_and(|policy| policy.bucket_stream.is_some())
 }
 
 impl TenantHandle {
@@ -137,8 +135,9 @@ impl TenantHandle {
             let delivering_worker = write.worker_of(cx.shared, batch.log, worker);
             delivers_on_other_worker |= delivering_worker != cx.worker;
 
-            let can_send_held = delivering_worker == cx.shared.default_worker()
-                && !(self.order.has_held(conn) && can_be_overtaken(cx.shared, batch.log));
+            let is_captured = batch.publishes[0].route.stream.is_some();
+            let can_send_held =
+                self.enter_order(cx.shared, conn, batch.log, delivering_worker, is_captured);
             let (ticket, held) = self.order.begin_write(conn, can_send_held);
             earlier_deliveries.extend(held.into_iter().map(OrderEvent::Deliver));
             batch.tickets.push(ticket);

@@ -108,7 +108,7 @@ impl StreamHandler<'_> {
         let mut stream = old.clone();
         let mut ops = Vec::new();
         Arc::make_mut(&mut stream.options).sources = Some(Box::new(sources));
-        store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
+        store_stream(self.catalog, &cx.shared.shards, &cx.shared.bucket_streams, &stream, &mut ops);
         // The record is written later, so it is never stored or read without this change.
         cx.shared.reauthorize_readers();
         cx.reply_after_catalog_change(ops, ReplyTo::NOBODY, Reply::Done);
@@ -131,7 +131,7 @@ impl StreamHandler<'_> {
         }
 
         let stream = Stream { retention, ..old.clone() };
-        store_stream(self.catalog, &cx.shared.shards, &stream, &mut ops);
+        store_stream(self.catalog, &cx.shared.shards, &cx.shared.bucket_streams, &stream, &mut ops);
         register_capture(cx, &stream);
         self.consumers.configure_stream(cx, self.timers, &stream);
         self.start_expiry(cx, &stream.name);

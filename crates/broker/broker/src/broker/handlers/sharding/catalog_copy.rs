@@ -355,7 +355,7 @@ impl StreamHandler<'_> {
         cx.shared.shards.add_stream(stream);
         cx.shared.scopes.add_partitions(&stream.logs);
         let mode = durability_of(stream.durability);
-        let policy = log_policy(stream);
+        let policy = log_policy(stream, &cx.shared.bucket_streams);
 
         for log in stream.logs.iter().map(|log| LogId(*log)) {
             if cx.shared.shards.is_hosted(log) {

@@ -331,6 +331,10 @@ impl TenantBroker {
         let of_log = |(log, consumers): (u64, u64)| {
             Some((log, LogReport::of(&*shared.engine, LogId(log), consumers)?))
         };
+        let routes_of = |&(log, _): &(u64, u64)| {
+            let routes = shared.bucket_streams.routes(&*shared.engine, LogId(log));
+            (!routes.is_empty()).then_some((log, routes))
+        };
         let of_view = |view: catalog::View| {
             shared.view_bounds(&view).map(|(first, end)| (view.id, first, end))
         };
@@ -338,6 +342,7 @@ impl TenantBroker {
         let largest =
             loads.largest.into_iter().map(|(name, load)| (name, load.pending, load.unacked));
         let mut report = Box::new(Report {
+            routes: consumer_counts.iter().filter_map(routes_of).collect(),
             logs: consumer_counts.into_iter().filter_map(of_log).collect(),
             views: views.into_iter().filter_map(of_view).collect(),
             consumers: Some(ConsumerReport {

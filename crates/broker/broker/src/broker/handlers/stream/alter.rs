@@ -6,8 +6,8 @@
 //! subjects before it was created.
 
 use broker_api::{
-    Alter, ConnId, Consumption, Limit, PurgeSelector, RequestError, Retention, StreamOptions,
-    StreamViolation,
+    Alter, ConnId, Consumption, Limit, PurgeSelector, RequestError, Retention, StreamDeclaration,
+    StreamOptions, StreamViolation,
 };
 use catalog::{Catalog, Stream};
 use model::filter::Filter;
@@ -53,6 +53,9 @@ impl StreamHandler<'_> {
         // setting passes its old value, even if it changes the policy.
         new.retention.keep_unread &= new.options.consumption == Consumption::Interest;
         check_compatible_settings(&new)?;
+        if new.retention.is_bucket_stream && !old.retention.is_bucket_stream {
+            cx.shared.bucket_streams.check(new.durability)?;
+        }
 
         self.apply_filter_change(old, alter, &mut new)?;
 
@@ -288,6 +291,17 @@ pub(super) fn encoded_requester(cx: &RequestContext<'_>) -> bytes::Bytes {
 
 fn added_filters(old: &Stream, new: &Stream) -> Vec<Filter> {
     new.filters.iter().filter(|filter| !old.filters.contains(filter)).cloned().collect()
+}
+
+/// Checks that a new stream can be a bucket stream, if it asks for that.
+pub(super) fn check_bucket(
+    cx: &RequestContext<'_>,
+    declaration: &StreamDeclaration,
+) -> Result<(), RequestError> {
+    match declaration.retention.is_bucket_stream {
+        true => cx.shared.bucket_streams.check(declaration.durability),
+        false => Ok(()),
+    }
 }
 
 /// Checks that the broker can apply the options that process the records of a stream.

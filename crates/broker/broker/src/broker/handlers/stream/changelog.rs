@@ -105,7 +105,7 @@ impl TransactionHandler<'_> {
             created_ms: cx.now.unix_ms,
             ..Stream::default()
         };
-        store_stream(self.catalog, &cx.shared.shards, &stream, ops);
+        store_stream(self.catalog, &cx.shared.shards, &cx.shared.bucket_streams, &stream, ops);
         cx.shared.audit.find_stream(self.catalog);
         stream
     }

@@ -32,7 +32,7 @@ impl StreamHandler<'_> {
             overlapping.map(|view| (view.name.clone(), view.logs.len())).collect();
         counts_before.extend(is_promotion.then(|| (stream.name.clone(), 1)));
 
-        store_stream(self.catalog, &cx.shared.shards, stream, ops);
+        store_stream(self.catalog, &cx.shared.shards, &cx.shared.bucket_streams, stream, ops);
 
         let start_of = |log: u64| {
             let bounds = cx.shared.shards.bounds(&*cx.shared.engine, LogId(log));

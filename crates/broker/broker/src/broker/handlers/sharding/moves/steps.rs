@@ -193,7 +193,7 @@ impl TenantState {
         // home. If the original is at the home, that needs only the records after the copied ones.
         let is_from_home = cx.shared.shards.shard_of(log) == cx.shared.shards.home();
         let [set_floor, _] = floor_ops(copy, if is_from_home { Some(end) } else { floor });
-        let policy = policy_of_copy(stream);
+        let policy = policy_of_copy(cx, stream);
 
         let mut ops = vec![
             // This row lets the shard find and drop the copy if the move is canceled.
@@ -267,12 +267,12 @@ impl TenantState {
 
 /// Returns the retention of a partition's copy. It has no size limits, because only the original
 /// decides which records expire.
-fn policy_of_copy(stream: &Stream) -> RetentionPolicy {
+fn policy_of_copy(cx: &RequestContext<'_>, stream: &Stream) -> RetentionPolicy {
     RetentionPolicy {
         max_records: None,
         max_bytes: None,
         max_per_subject: None,
-        ..log_policy(stream)
+        ..log_policy(stream, &cx.shared.bucket_streams)
     }
 }
 

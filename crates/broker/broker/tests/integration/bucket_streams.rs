@@ -1,0 +1,166 @@
+//! The setting of bucket streams, and the kernel's handling of writes that can wait (ADR 176).
+//!
+//! The engine here stages nothing. It holds writes instead, and shows each barrier as a further one.
+
+use std::sync::Arc;
+
+use broker_api::{
+    Alter, BucketSupport, Durability, Reply, Request, RequestError, Retention, StreamDeclaration,
+    StreamRequest,
+};
+use model::budget::{MemoryBudget, MemoryClass};
+use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
+use storage::{Engine, LogId};
+
+use crate::authorization::stream;
+use crate::harness::faulty_engine::FaultyEngine;
+use crate::harness::{TestBroker, TestConfig, conn, memory, message};
+use crate::publish::{append, name};
+
+pub fn bucket(is_bucket_stream: bool) -> Retention {
+    Retention { is_bucket_stream, ..Retention::default() }
+}
+
+fn declare(broker: &mut TestBroker, declaration: StreamDeclaration) -> Reply {
+    broker.request(conn(1), StreamRequest::Declare(Box::new(declaration))).unwrap()
+}
+
+fn declare_bucket_stream(broker: &mut TestBroker, name: &'static str) {
+    let reply = declare(broker, StreamDeclaration { retention: bucket(true), ..stream(name) });
+    assert!(matches!(reply, Reply::Declared(_)), "{reply:?}");
+}
+
+pub fn alteration(stream: &str, retention: Retention) -> StreamRequest {
+    let stream = name(stream);
+    let alter = Alter { stream, retention, filters: None, options: None, dry_run: false };
+    StreamRequest::Alter(Box::new(alter))
+}
+
+/// Returns the number of an engine's logs that belong to bucket streams.
+pub fn bucket_logs(engine: &dyn Engine) -> usize {
+    let policies = (0..100).filter_map(|log| engine.retention(LogId(log)));
+    policies.filter(|policy| policy.bucket_stream.is_some()).count()
+}
+
+fn refusal(reply: Option<Reply>) -> &'static str {
+    let Some(Reply::Error(RequestError::InvalidRecord(reason))) = reply else {
+        panic!("{reply:?}")
+    };
+    reason
+}
+
+fn with_support(engine: Arc<dyn Engine>, bucket_support: BucketSupport) -> TestBroker {
+    TestBroker::with(engine, TestConfig { bucket_support, ..TestConfig::default() })
+}
+
+#[test]
+fn bucket_stream_is_refused_without_an_object_tier() {
+    let mut broker = with_support(Arc::new(memory()), BucketSupport::Unavailable);
+    for dry_run in [true, false] {
+        let wanted = StreamDeclaration { retention: bucket(true), dry_run, ..stream("orders") };
+        assert!(refusal(Some(declare(&mut broker, wanted))).contains("tier.url"));
+    }
+
+    declare(&mut broker, stream("orders"));
+    let reply = broker.request(conn(1), alteration("orders", bucket(true)));
+    assert!(refusal(reply).contains("tier.url"));
+}
+
+#[test]
+fn bucket_stream_is_refused_in_memory() {
+    let mut broker = TestBroker::new();
+    let in_memory = StreamDeclaration { durability: Durability::Memory, ..stream("orders") };
+    let wanted = StreamDeclaration { retention: bucket(true), ..in_memory.clone() };
+    assert!(refusal(Some(declare(&mut broker, wanted))).contains("in memory"));
+
+    declare(&mut broker, in_memory);
+    let reply = broker.request(conn(1), alteration("orders", bucket(true)));
+    assert!(refusal(reply).contains("in memory"));
+}
+
+#[test]
+fn bucket_stream_can_be_changed_after_the_tier_is_gone() {
+    let mut broker = TestBroker::new();
+    declare_bucket_stream(&mut broker, "orders");
+    let mut broker = with_support(broker.engine.clone(), BucketSupport::Unavailable);
+
+    let limited = Retention { max_records: Some(1), ..bucket(true) };
+    let reply = broker.request(conn(1), alteration("orders", limited));
+    assert!(matches!(reply, Some(Reply::Declared(_))), "{reply:?}");
+}
+
+#[test]
+fn producer_beyond_the_limit_is_suspended_alone_until_its_write_ends() {
+    let engine = Arc::new(FaultyEngine::new());
+    let budget = Arc::new(MemoryBudget::new(20 << 20));
+    let config = TestConfig { budget: budget.clone(), ..TestConfig::default() };
+    let mut broker = TestBroker::with(engine.clone(), config);
+    declare_bucket_stream(&mut broker, "orders");
+    declare(&mut broker, stream("ordinary"));
+    let value = "x".repeat(500 << 10);
+
+    engine.hold_writes(true);
+    for _ in 0..4 {
+        broker.request(conn(2), append(name("orders"), &[&value]));
+    }
+    assert_eq!(broker.sink.suspended, []);
+    broker.request(conn(2), append(name("orders"), &[&value]));
+    broker.request(conn(3), Request::Publish(message("orders", &value, AtLeastOnce)));
+    broker.request(conn(4), append(name("ordinary"), &[&value]));
+    assert_eq!(broker.sink.suspended, [conn(2), conn(3)]);
+    assert!(budget.used_by(MemoryClass::Inbound) > 6 * value.len() as u64);
+
+    engine.release_all();
+    broker.run_until_idle();
+    assert_eq!(broker.sink.suspended, []);
+    assert_eq!(budget.used_by(MemoryClass::Inbound), 0);
+}
+
+#[test]
+fn write_to_a_bucket_stream_holds_no_other_message_of_its_publisher() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    // The default stream shares its worker with one of these.
+    for name in ["first", "second"] {
+        declare_bucket_stream(&mut broker, name);
+    }
+    broker.subscribe(conn(3), 1, "live", false);
+
+    engine.hold_writes(true);
+    for subject in ["first", "second"] {
+        broker.request(conn(2), Request::Publish(message(subject, "stored", AtLeastOnce)));
+    }
+    broker.publish(conn(2), "live", "transient", AtMostOnce);
+    assert_eq!(broker.take(conn(3)), ["transient"]);
+}
+
+#[test]
+fn publisher_that_changes_the_partition_of_the_default_stream_ends_the_waits() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = with_support(engine.clone(), BucketSupport::Forced);
+    engine.hold_writes(true);
+    let mut publish = |subject: &str| {
+        broker.request(conn(2), Request::Publish(message(subject, "stored", AtLeastOnce)));
+    };
+
+    publish("a");
+    publish("a");
+    assert_eq!(engine.pending_writes(), 2);
+    ["b", "c", "d", "e"].into_iter().for_each(&mut publish);
+    assert!(engine.pending_writes() > 6, "a barrier precedes the write to another partition");
+}
+
+#[test]
+fn handover_ends_the_wait_of_present_and_later_writes() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare_bucket_stream(&mut broker, "orders");
+    engine.hold_writes(true);
+
+    broker.request(conn(2), append(name("orders"), &["before"]));
+    assert_eq!(engine.pending_writes(), 1);
+    broker.tenants.stop_staging();
+    assert_eq!(engine.pending_writes(), 2);
+    broker.request(conn(2), append(name("orders"), &["after"]));
+    assert_eq!(engine.pending_writes(), 4);
+}
