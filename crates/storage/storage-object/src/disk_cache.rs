@@ -165,6 +165,11 @@ impl DiskCache {
         lock(&self.index).bytes
     }
 
+    /// Returns the limit of [`Self::bytes`].
+    pub fn max_bytes(&self) -> u64 {
+        self.options.max_bytes
+    }
+
     /// Reads the cached parts of a range of an object's stored form. Returns `None` if there are
     /// none, or if their file is unreadable. Blocks.
     pub(crate) fn read(

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use broker_api::BucketSupport;
 use bytes::Bytes;
 use service::ServiceContext;
 use storage::Engine;
 use storage_journal::JournalEngine;
 use storage_journal::format::tier_rows::ObjectRow;
 use storage_journal::objects::ObjectError;
-use storage_journal::tier::{ObjectTier, TierOptions};
+use storage_journal::tier::{ObjectTier, StagingOptions, TierOptions};
 use storage_journal::vfs::{RealFs, Vfs as _};
 use storage_object::backup::{Backups, ImageWriter, RESTORE_MARKER, Repository};
 use storage_object::{
@@ -34,6 +35,11 @@ const DISK_PER_CACHE: u64 = 10;
 const CACHE_FREE_PERCENT_MIN: u64 = 2;
 /// The free space that is enough for the disk cache, however large the disk is.
 const CACHE_FREE_BYTES_MAX: u64 = 8 << 30;
+/// The most that one shard keeps in staged objects. It is four passes of the uploader, and leaves
+/// room in a large cache for the other shards.
+const STAGED_BYTES_MAX: u64 = 1 << 30;
+/// The time for which tests collect the writes of one staged object.
+const FORCED_STAGING_DELAY: Duration = Duration::from_millis(2);
 
 /// An object store cannot be used. Contains a message for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +99,8 @@ impl ObjectStorage {
             }
         }
 
-        let options = tier_options(config, random_id()?);
+        let disk_cache = tier_store.as_ref().and_then(|store| store.disk_cache());
+        let options = tier_options(config, disk_cache.map(|cache| cache.max_bytes()), random_id()?);
         let tier = tier_store.map(|store| {
             // The engines need a static reference, and the tier lives as long as the process.
             let tier: &ObjectTier = Box::leak(Box::new(ObjectTier::new(store.clone(), options)));
@@ -134,7 +141,8 @@ impl ObjectStorage {
             return Ok(Some(meta));
         }
 
-        let options = tier_options(config, random_id()?);
+        let disk_cache_bytes = self.disk_cache().map(|cache| cache.max_bytes());
+        let options = tier_options(config, disk_cache_bytes, random_id()?);
         let create = || &*Box::leak(Box::new(ObjectTier::new(meta.store().clone(), options)));
         Ok(Some(*self.shard_tiers().entry(shard).or_insert_with(create)))
     }
@@ -378,7 +386,11 @@ fn store_options(config: &ObjectStoreConfig) -> Result<StoreOptions, String> {
     Ok(StoreOptions { keys, ..config.access()? })
 }
 
-fn tier_options(server: &Config, new_namespace: u128) -> TierOptions {
+fn tier_options(
+    server: &Config,
+    disk_cache_bytes: Option<u64>,
+    new_namespace: u128,
+) -> TierOptions {
     // A cache that fills the budget would make the server close the readers that it serves.
     let config = &server.tier;
     let mut cache_bytes = config.cache_bytes.0;
@@ -395,7 +407,25 @@ fn tier_options(server: &Config, new_namespace: u128) -> TierOptions {
         upload_within_ms: config.upload_within.0,
         erase_within_ms: config.erase_within.0.map(|span| span.0),
         new_namespace,
+        staging: staging_options(server, cache_bytes.max(disk_cache_bytes.unwrap_or(0))),
         ..TierOptions::default()
+    }
+}
+
+/// Returns the settings of bucket streams, whose staged objects fill at most half of the largest
+/// cache. Packs are then built without downloads.
+fn staging_options(config: &Config, cache_bytes: u64) -> StagingOptions {
+    let backlog_bytes_max = (cache_bytes / 2).min(STAGED_BYTES_MAX);
+    let options = StagingOptions { backlog_bytes_max, ..StagingOptions::default() };
+    match super::bucket_support(config) {
+        BucketSupport::Unavailable | BucketSupport::Optional => options,
+        BucketSupport::Forced => StagingOptions {
+            delay: FORCED_STAGING_DELAY,
+            quiet_bytes_per_second: 0,
+            batch_bytes_min: 0,
+            backlog_bytes_max: backlog_bytes_max.max(StagingOptions::default().backlog_bytes_max),
+            ..options
+        },
     }
 }
 
@@ -411,7 +441,16 @@ mod tests {
 
     #[test]
     fn default_cache_shrinks_with_a_small_budget() {
-        assert_eq!(tier_options(&with_budget(64 << 20), 0).cache_bytes, 16 << 20);
+        assert_eq!(tier_options(&with_budget(64 << 20), None, 0).cache_bytes, 16 << 20);
+    }
+
+    #[test]
+    fn staged_objects_fit_in_half_of_the_largest_cache() {
+        let limit = |disk_cache_bytes| {
+            tier_options(&with_budget(1 << 30), disk_cache_bytes, 0).staging.backlog_bytes_max
+        };
+        let disk_caches = [None, Some(1 << 20), Some(1 << 30), Some(10 << 30)];
+        assert_eq!(disk_caches.map(limit), [32 << 20, 32 << 20, 512 << 20, 1 << 30]);
     }
 
     #[test]
@@ -429,7 +468,7 @@ mod tests {
 
     #[test]
     fn tier_defaults_match_journal_defaults() {
-        let configured = tier_options(&with_budget(1 << 30), 0);
+        let configured = tier_options(&with_budget(1 << 30), None, 0);
         let own = TierOptions::default();
         assert_eq!(format!("{configured:?}"), format!("{own:?}"));
     }
