@@ -40,6 +40,7 @@ pub fn of(retention: &Retention, options: &StreamOptions) -> StreamSettings {
         max_pinned_age_ms: retention.max_pinned_age_ms,
         local_max_age_ms: retention.local_max_age_ms,
         local_max_bytes: retention.local_max_bytes,
+        bucket: retention.is_bucket_stream,
         max_records: retention.max_records,
         max_per_subject: retention.max_per_subject.map(u64::from),
         max_message_bytes: retention.max_message_bytes.map(u64::from),
@@ -145,7 +146,7 @@ fn retention(settings: &StreamSettings, old: &Retention) -> Result<Retention, In
         max_pinned_age_ms: settings.max_pinned_age_ms,
         local_max_age_ms: settings.local_max_age_ms,
         local_max_bytes: settings.local_max_bytes,
-        is_bucket_stream: old.is_bucket_stream,
+        is_bucket_stream: settings.bucket,
         max_records: settings.max_records,
         max_per_subject: in_range(
             "max_per_subject",

@@ -120,7 +120,11 @@ impl LoadedConfig {
             clients: self.clients()?,
             topics: self.topics()?,
             protocol_tenants: self.protocol_tenants(sections)?,
-            streams: config.streams.iter().map(declaration).collect::<Result<_, _>>()?,
+            streams: config
+                .streams
+                .iter()
+                .map(|table| declaration(table, config))
+                .collect::<Result<_, _>>()?,
             log: config.node.log_level.parse().map_err(|_| {
                 let found = &config.node.log_level;
                 self.invalid(
@@ -537,7 +541,10 @@ fn to_usize(bytes: u64) -> usize {
 }
 
 /// Validates a `[[stream]]` table, and converts it.
-fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigError> {
+fn declaration(
+    table: &Table<StreamConfig>,
+    config: &Config,
+) -> Result<StreamDeclaration, ConfigError> {
     let stream = &table.values;
     let invalid = |key: &str, message: String| table.invalid(key, message);
     if stream.name.is_empty() {
@@ -568,6 +575,13 @@ fn declaration(table: &Table<StreamConfig>) -> Result<StreamDeclaration, ConfigE
     {
         return Err(invalid("max_message_bytes", format!("expected up to 256MiB, found {bytes}")));
     }
+    if settings.bucket && !config.has_tier() {
+        return Err(invalid("bucket", "it requires an object tier; set tier.url".to_owned()));
+    }
+    if settings.bucket && stream.durability == broker_api::Durability::Memory {
+        return Err(invalid("bucket", "it excludes the durability \"memory\"".to_owned()));
+    }
+
     // The key of a duration in the file lacks the suffix of its field in the API.
     stream_settings::apply(&settings, &mut declaration)
         .map_err(|error| invalid(error.field.trim_end_matches("_ms"), error.problem))?;

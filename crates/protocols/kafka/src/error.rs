@@ -52,7 +52,7 @@ pub(crate) fn declare_code(error: &RequestError, stream: &StreamRef) -> ErrorCod
     if *error == RequestError::InvalidNumber {
         ErrorCode::InvalidPartitions
     } else {
-        code(error, stream)
+        config_code(error, stream)
     }
 }
 

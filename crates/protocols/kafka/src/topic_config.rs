@@ -15,7 +15,7 @@ use kafka_codec::messages::incremental_alter_configs_request::AlterableConfig;
 use kafka_codec::{ErrorCode, Text};
 
 use crate::settings::command::{ConfigError, SET, changed_value};
-use crate::settings::keys::{Key, Kind, PRODUCER_EXPIRATION, TOPIC_KEYS, items};
+use crate::settings::keys::{DISKLESS, Key, Kind, PRODUCER_EXPIRATION, TOPIC_KEYS, items};
 use crate::settings::{
     BROKER, SOURCE_CLUSTER, SOURCE_DEFAULT, SOURCE_GROUP, SOURCE_STATIC, SOURCE_TOPIC,
     StoredSettings, configured,
@@ -232,6 +232,7 @@ impl TopicConfig {
                     codecs.find(|(name, _)| Some(*name) == value).map(|(_, codec)| codec);
             }
             "delete.retention.ms" => retention.compaction.delete_retention_ms = number,
+            DISKLESS => retention.is_bucket_stream = value == Some("true"),
             "local.retention.bytes" => retention.local_max_bytes = local_limit,
             "local.retention.ms" => retention.local_max_age_ms = local_limit,
             "max.compaction.lag.ms" => retention.compaction.max_lag_ms = finite_limit,
@@ -268,6 +269,7 @@ impl TopicConfig {
                 };
             }
             "compression.type" => return Some(CODECS[rules.compression? as usize].to_owned()),
+            DISKLESS => return retention.is_bucket_stream.then(|| "true".to_owned()),
             "message.timestamp.type" => {
                 return rules.uses_append_time.then(|| "LogAppendTime".to_owned());
             }
@@ -310,7 +312,8 @@ pub fn with_remote_configs(
 
     let mut changes = Vec::new();
     let mut unknown = Vec::new();
-    for remote in described.iter().filter(|remote| remote.value.is_some()) {
+    // Only the operator of this cluster can tell whether its copy should be a bucket stream.
+    for remote in described.iter().filter(|it| it.value.is_some() && it.name.as_str() != DISKLESS) {
         let name = remote.name.clone();
         let value = remote.value.clone();
         if find_key(&name).is_none() {
@@ -325,6 +328,7 @@ pub fn with_remote_configs(
     // Of the current settings, only those without a Kafka name remain.
     let mut config = TopicConfig::of(current);
     config.clear();
+    config.retention.is_bucket_stream = current.is_bucket_stream;
     config.change(&changes, node).map_err(|(_, reason)| reason)?;
     Ok((config.into_retention(), unknown))
 }

@@ -91,6 +91,10 @@ stream_settings! {
     /// The size of a partition that stays on the local disk once it is in the object tier. The
     /// default is no limit.
     local_max_bytes: Option<u64> = SettingKind::Size,
+    /// Whether payloads go to the object tier before they are acknowledged, instead of being
+    /// replicated (Kafka's `diskless.enable`). That saves traffic between zones, and a write then
+    /// takes several hundred milliseconds. It needs `tier.url`.
+    bucket: bool = SettingKind::Flag,
     /// The time for which a repeated message id is detected. The default is two minutes, or the
     /// maximum age if that is shorter.
     dedup_window_ms: Option<u64> = SettingKind::Duration,

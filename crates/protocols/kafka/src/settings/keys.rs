@@ -33,6 +33,8 @@ pub(crate) struct Key {
     pub(crate) documentation: &'static str,
 }
 
+/// The topic config of KIP-1163, which makes a stream a bucket stream.
+pub(crate) const DISKLESS: &str = "diskless.enable";
 pub(crate) const GROUP_PROTOCOLS: &str = "group.coordinator.rebalance.protocols";
 pub(crate) const PRODUCER_EXPIRATION: &str = "producer.id.expiration.ms";
 
@@ -198,7 +200,7 @@ pub(crate) fn reset_duration_ms(text: &str) -> Option<i64> {
     duration.ends_with(['D', 'H', 'M', 'S']).then_some(total * 1_000)
 }
 
-/// The topic configs of Kafka 4.3, in name order.
+/// The topic configs of Kafka 4.3 and [`DISKLESS`], in name order.
 pub(crate) const TOPIC_KEYS: &[Key] = &[
     key("cleanup.policy", Kind::CleanupPolicy, "delete")
         .of("log.cleanup.policy")
@@ -212,6 +214,8 @@ pub(crate) const TOPIC_KEYS: &[Key] = &[
     key("delete.retention.ms", Kind::Long(0), "86400000")
         .of("log.cleaner.delete.retention.ms")
         .doc("How long a tombstone is retained after compaction, in milliseconds."),
+    key(DISKLESS, Kind::Boolean, "false")
+        .doc("Whether batches go to the object tier instead of being replicated."),
     key("file.delete.delay.ms", Kind::Long(0), "60000")
         .of("log.segment.delete.delay.ms")
         .doc("The time in addition to segment.ms within which a deleted record leaves the disk."),
@@ -346,7 +350,7 @@ mod tests {
 
     #[test]
     fn every_default_is_a_valid_value() {
-        assert_eq!(TOPIC_KEYS.len(), 33);
+        assert_eq!(TOPIC_KEYS.len(), 34);
         for key in TOPIC_KEYS.iter().chain(GROUP_KEYS).filter(|key| !key.default.is_empty()) {
             assert_eq!(key.check(key.name, key.default).as_deref(), Ok(key.default));
         }

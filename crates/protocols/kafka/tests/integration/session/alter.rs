@@ -109,6 +109,24 @@ fn incremental_alter_configs_changes_only_the_listed_configs() {
 }
 
 #[test]
+fn diskless_enable_switches_a_bucket_stream_and_survives_other_changes() {
+    let enabled = amended(Retention::default(), &[("diskless.enable", SET, Some("TRUE"))]).unwrap();
+    assert!(enabled.is_bucket_stream);
+    for (operation, value) in [(SET, Some("false")), (RESET, None)] {
+        let after = amended(enabled.clone(), &[("diskless.enable", operation, value)]).unwrap();
+        assert!(!after.is_bucket_stream);
+    }
+
+    // Another protocol changes the setting, but not the text that Kafka's clients have stored.
+    let switched_on = Retention { is_bucket_stream: true, ..Retention::default() };
+    let switched_off = Retention { is_bucket_stream: false, ..enabled };
+    for before in [switched_on, switched_off] {
+        let after = amended(before.clone(), &[("retention.ms", SET, Some("1000"))]).unwrap();
+        assert_eq!(after.is_bucket_stream, before.is_bucket_stream);
+    }
+}
+
+#[test]
 fn invalid_config_is_rejected_with_its_name() {
     for (setting, operation, value) in [
         ("retention.ms", SET, Some("soon")),
