@@ -1,5 +1,7 @@
 //! Streams and their records.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -49,6 +51,18 @@ pub struct Stream {
     pub bytes: Option<u64>,
     /// Size of the expired records that sessions and queues still pin, in bytes; `null` for a view.
     pub pinned_bytes: Option<u64>,
+    /// The payload bytes of a bucket stream since the leaders of its shards have started, by their
+    /// route. `staged` went to the bucket. `quiet`, `small_batch`, `conflict`, `slow_store`,
+    /// `backlog` and `memory` are the reasons for which bytes were replicated instead. Returned only
+    /// for a single stream.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bucket_bytes: BTreeMap<String, u64>,
+    /// The percentage of `bucket_bytes` that went to the bucket, if there are any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bucket_percent: Option<u64>,
+    /// One sentence of advice for each reason in `bucket_bytes` that has applied.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub bucket_advice: BTreeMap<String, String>,
     /// The health of the copying, if the stream has a mirror or sources.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<crate::Health>,

@@ -168,7 +168,7 @@ impl Stager {
         self.forward_ready(&mut state);
 
         // The lock is released first, because the sink encodes the records of ordinary streams.
-        let passing = passing.map(|write| state.finish(write));
+        let passing = passing.map(|write| state.finish(write, self.tier));
         drop(state);
         match passing {
             Some((batch, done)) => (self.sink)(batch, done, Admission::Limited),
@@ -246,7 +246,7 @@ impl Stager {
     fn forward_ready(&self, state: &mut State) {
         while let Some(writes) = state.waiting.take_ready() {
             for write in writes {
-                let (batch, done) = state.finish(write);
+                let (batch, done) = state.finish(write, self.tier);
                 (self.sink)(batch, done, Admission::Exempt);
             }
         }
@@ -448,7 +448,7 @@ impl Stager {
 
 impl State {
     /// Counts the payloads of a write, and returns it as the write queue gets it.
-    fn finish(&mut self, write: Write) -> (WriteBatch, CommitCallback) {
+    fn finish(&mut self, write: Write, tier: &ObjectTier) -> (WriteBatch, CommitCallback) {
         let Write { mut batch, done, payloads, .. } = write;
         let mut objects = Vec::new();
         // An insertion moves the later operations, so those come first.
@@ -464,6 +464,7 @@ impl State {
                 Destination::Bucket | Destination::Drafted(_) => PayloadRoute::Conflict,
             };
             self.routed.entry(log).or_default().add(route, bytes);
+            tier.count_routed(route, bytes);
         }
         for op in &batch.ops {
             if let Op::DropLog(log) = op {

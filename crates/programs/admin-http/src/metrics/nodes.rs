@@ -64,6 +64,8 @@ fn emit_load(
     process_load(out)?;
     #[cfg(feature = "standard")]
     super::object_storage::encode_disk_cache(out, &status.state.object_storage)?;
+    #[cfg(feature = "standard")]
+    super::object_storage::encode_routes(out, &status.state.object_storage)?;
     let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     out.gauge("process_cores", "Cores that the process can use.", cores as u64)?;
     out.gauge("process_id", "The id of the process.", u64::from(std::process::id()))?;

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::encoder::MetricsEncoder;
 use node::registry::object_storage::ObjectStorage;
+use storage::PayloadRoute;
 use storage_object::RequestKind;
 
 pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> fmt::Result {
@@ -41,6 +42,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
     }
 
     encode_disk_cache(out, storage)?;
+    encode_routes(out, storage)?;
 
     let last_ms = backups.map_or(0, |backups| backups.last_success_ms());
     let failures = backups.map_or(0, |backups| backups.failures());
@@ -48,6 +50,18 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> f
                 Unix epoch, or 0.";
     out.gauge("backup_last_success_seconds", help, last_ms / 1_000)?;
     out.counter("backup_failures_total", "Operations on backups that have failed.", failures)
+}
+
+pub(super) fn encode_routes(out: &mut MetricsEncoder<'_>, storage: &ObjectStorage) -> fmt::Result {
+    let tiers = storage.all_tiers();
+    let help = "Payload bytes of bucket streams that were staged in the object tier, or the reason \
+                for which they were replicated.";
+    let mut family = out.counters("bucket_stream_bytes_total", help)?;
+    for route in PayloadRoute::ALL {
+        let bytes: u64 = tiers.iter().map(|tier| tier.routed_bytes(route)).sum();
+        family.sample(&[("route", route.label())], bytes)?;
+    }
+    Ok(())
 }
 
 pub(super) fn encode_disk_cache(

@@ -452,7 +452,7 @@ impl Problem {
                  damage."
             }
             Cause::ObjectTierFailed { .. } => {
-                "Restore the access to the store, or put its missing objects back."
+                "Restore the access to the store and its speed, or put its missing objects back."
             }
             Cause::BackupFailed { .. } => "Remove the cause of the error, and create a backup.",
             Cause::CertificateExpiring { .. } => {

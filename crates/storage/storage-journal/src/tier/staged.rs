@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use storage::state::planner::PlannedPlaceholder;
-use storage::{LogId, Offset};
+use storage::{LogId, Offset, PayloadRoute};
 
 use super::{ObjectTier, lock};
 
@@ -88,6 +88,8 @@ pub(crate) struct StagedObjects {
     is_wanted: AtomicBool,
     /// The size of all objects in the registry.
     backlog_bytes: AtomicU64,
+    /// The payload bytes of all leaderships, by their route.
+    routed_bytes: [AtomicU64; PayloadRoute::ALL.len()],
 }
 
 /// Keeps a staged object open until it is dropped.
@@ -150,6 +152,15 @@ impl ObjectTier {
         assert!(replaced.is_none_or(|old| old.length == 0), "an id names one object");
         self.staged.backlog_bytes.fetch_add(length.into(), Ordering::Relaxed);
         Arc::new(OpenObject { tier: self, namespace: registry.namespace, id, length })
+    }
+
+    /// Returns the payload bytes of bucket streams that have taken a route since the start.
+    pub fn routed_bytes(&self, route: PayloadRoute) -> u64 {
+        self.staged.routed_bytes[route as usize].load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_routed(&self, route: PayloadRoute, bytes: u64) {
+        self.staged.routed_bytes[route as usize].fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Makes the uploader reserve ids, because the shard has a bucket stream.

@@ -3,6 +3,8 @@
 //! *Lost* records were moved to the object store (the *tier*), which has lost their objects.
 //! *Internal* logs are the server's own. Only their lost records can be purged.
 
+use std::collections::BTreeMap;
+
 use admin_api::{
     Durability, Partition, Purged, SortQuery, SortedPage, Stream, StreamFilter, StreamPurge,
     StreamSettings, StreamSpec, ViewSpec,
@@ -16,6 +18,7 @@ use bytes::Bytes;
 use config::stream_settings::{self, InvalidSetting};
 use model::limits::PARTITIONS_MAX;
 use serde_json::{Map, Value};
+use storage::{PayloadRoute, RoutedBytes};
 
 use super::prelude::*;
 use crate::api::encoding::{Spelling, filter, text};
@@ -362,7 +365,43 @@ fn detailed_view(cx: &ApiContext, stream: &StreamSummary) -> Stream {
     let conn = cx.with_handle(|_, conn| conn);
     let storing = cx.broker().streams_of_view(conn, &stream.name);
     let stored_in = storing.iter().map(|name| text(name)).collect();
-    Stream { configured, stored_in, partition_details: partitions.collect(), ..view(cx, stream) }
+    let partition_details = partitions.collect();
+    let details = Stream { configured, stored_in, partition_details, ..view(cx, stream) };
+
+    // The figures remain after the setting has been switched off.
+    let has_routes = details.settings.bucket || stream.routed_bytes != RoutedBytes::default();
+    if has_routes && !details.view { with_routes(details, &stream.routed_bytes) } else { details }
+}
+
+/// Adds the share of a bucket stream that has gone to the bucket, and the reasons for the rest.
+fn with_routes(mut stream: Stream, routed: &RoutedBytes) -> Stream {
+    for route in PayloadRoute::ALL {
+        let bytes = routed.of(route);
+        stream.bucket_bytes.insert(route.label().to_owned(), bytes);
+        if bytes > 0
+            && let Some(advice) = advice_for(route)
+        {
+            stream.bucket_advice.insert(route.label().to_owned(), advice.to_owned());
+        }
+    }
+
+    let total = stream.bucket_bytes.values().sum();
+    stream.bucket_percent = routed.of(PayloadRoute::Staged).saturating_mul(100).checked_div(total);
+    stream
+}
+
+fn advice_for(route: PayloadRoute) -> Option<&'static str> {
+    Some(match route {
+        PayloadRoute::Staged => return None,
+        PayloadRoute::Quiet => "Nothing needs to change: at this rate, replication costs less.",
+        PayloadRoute::SmallBatch => "Let the producers send batches of at least 1 KiB.",
+        PayloadRoute::Conflict => {
+            "Keep these messages apart from other streams in queues and transactions."
+        }
+        PayloadRoute::SlowStore => "Check the object store, which has failed or was too slow.",
+        PayloadRoute::Backlog => "Raise tier.disk_cache_bytes, and check the alarm object_tier.",
+        PayloadRoute::Memory => "Raise storage.max_pending_bytes, or add data shards.",
+    })
 }
 
 /// Returns `true` if the configuration file declares a stream of the caller's tenant.
@@ -410,6 +449,9 @@ fn view(cx: &ApiContext, stream: &StreamSummary) -> Stream {
         records: sum(|log| log.records),
         bytes: sum(|log| log.bytes),
         pinned_bytes: sum(|log| log.pinned_bytes),
+        bucket_bytes: BTreeMap::new(),
+        bucket_percent: None,
+        bucket_advice: BTreeMap::new(),
         health: cx.services().ok().and_then(|services| {
             services.running.replication.sources.health(cx.broker().tenant(), &stream.name)
         }),

@@ -190,6 +190,8 @@ const PARTITIONS: &[Column] = &[
     text("shard").wide(),
 ];
 
+const ROUTES: &[Column] = &[text("route"), bytes("bytes"), text("advice")];
+
 const SUBJECTS: &[Column] = &[text("subject"), count("records"), bytes("bytes")];
 
 const MOVES: &[Column] = &[
@@ -200,6 +202,20 @@ const MOVES: &[Column] = &[
     count("remaining"),
     text("problem"),
 ];
+
+/// Turns the bytes of a bucket stream into the rows of [`ROUTES`], the largest first.
+fn list_routes(stream: &mut Value) {
+    let Some(fields) = stream.as_object_mut() else { return };
+    let advice = fields.remove("bucket_advice").unwrap_or_default();
+    let Some(Value::Object(routes)) = fields.remove("bucket_bytes") else { return };
+
+    let mut used: Vec<_> = routes.iter().filter(|(_, bytes)| bytes.as_u64() != Some(0)).collect();
+    used.sort_by_key(|(_, bytes)| std::cmp::Reverse(bytes.as_u64()));
+    let rows = used
+        .into_iter()
+        .map(|(route, bytes)| json!({ "route": route, "bytes": bytes, "advice": advice[route] }));
+    fields.insert("bucket_bytes".to_owned(), rows.collect());
+}
 
 /// Tells the user if a new stream keeps all its records on the disk.
 fn note_missing_limit(cx: &CommandContext, spec: &Value) -> CliResult {
@@ -238,7 +254,12 @@ impl StreamCommand {
                 cx.list(&resource, part, COLUMNS)
             }
             Self::Show { name } => {
-                cx.show_with(&resource_of(name), &[("partition_details", PARTITIONS)])
+                let mut stream = cx.api.get(&resource_of(name))?;
+                if cx.printer.is_table() {
+                    list_routes(&mut stream);
+                }
+                let lists = [("partition_details", PARTITIONS), ("bucket_bytes", ROUTES)];
+                cx.print_with_lists(stream, &lists)
             }
             Self::Subjects { name } => {
                 cx.show_with(&Resource::new(["streams", name, "subjects"]), &[("items", SUBJECTS)])
