@@ -23,7 +23,6 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
 use crate::clock::Reading;
-use crate::staging::StreamChoice;
 use crate::staging::planted::{self, KeptLease};
 use crate::tier::as_journal;
 use crate::world::{PlantedFault, Process, World};
@@ -212,14 +211,7 @@ macro_rules! delegate {
 }
 
 impl Engine for TurnTakingEngine {
-    fn submit(&self, mut write: WriteBatch, done: CommitCallback) {
-        if self.world.stream_choice() == Some(StreamChoice::All) {
-            for op in &mut write.ops {
-                if let Op::SetRetention { log, policy } = op {
-                    policy.bucket_stream = Some(log.0);
-                }
-            }
-        }
+    fn submit(&self, write: WriteBatch, done: CommitCallback) {
         let done = self.count_relay_step(&write, done);
         self.count_moved_transactions(&write);
         self.announce_appends(&write);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use broker::{
     DefaultStream, KernelSlot, OpenError, Protocols, TenantError, TenantOptions, Tenants,
 };
-use broker_api::{Durability, Node, Protocol, Seed, ShardId};
+use broker_api::{BucketSupport, Durability, Node, Protocol, Seed, ShardId};
 use consensus::Leadership;
 use consensus::simulation::sleep;
 use driver::{ExternalWorkers, Quorum};
@@ -19,6 +19,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use crate::blocking::{self, TurnTakingEngine};
 use crate::clock::{self, timeout, wait_until};
 use crate::services::Services;
+use crate::staging::StreamChoice;
 use crate::world::{CLIENT_PORT, PlantedFault, Process, WorkerEvent, WorkerSenders, World};
 use crate::{observer, tier};
 
@@ -36,7 +37,12 @@ pub(crate) fn protocols() -> Arc<[Box<dyn Protocol>]> {
 
 pub(crate) fn settings(world: &World) -> Node {
     let topology = world.topology.clone();
-    Node { cluster_id: "simulation".to_owned(), topology, ..Node::default() }
+    let bucket_support = match world.stream_choice() {
+        Some(StreamChoice::All) => BucketSupport::Forced,
+        Some(StreamChoice::Switched) => BucketSupport::Optional,
+        None => BucketSupport::Unavailable,
+    };
+    Node { cluster_id: "simulation".to_owned(), topology, bucket_support, ..Node::default() }
 }
 
 pub(crate) fn random_seed(world: &World) -> Seed {
