@@ -72,7 +72,7 @@ impl<P: Location> State<P> {
 
     /// Returns the offsets of a log that a search must skip.
     pub fn hidden_offsets(&self, id: LogId) -> DeletedOffsets {
-        self.logs.get(id).map(super::Log::hidden_from_search).unwrap_or_default()
+        self.logs.get(id).map(Log::hidden_from_search).unwrap_or_default()
     }
 
     /// Returns the number of visible records in a range.
