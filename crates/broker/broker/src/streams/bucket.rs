@@ -18,9 +18,9 @@ use crate::context::tables::{DEFAULT_STREAM, SPOOL};
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 /// The same limit as a percentage of the tenant's memory quota.
 const IN_FLIGHT_SHARE: u64 = 12;
-/// The backlog of the engine that suspends these producers too. It is half of the backlog at which
-/// the workers stop reading all sockets.
-const BACKLOG_BYTES_MAX: u64 = 8 << 20;
+/// The backlog of the engine that suspends these producers too, because several tenants share it. It is
+/// above the size of one staged object, and below that at which the workers stop reading all sockets.
+const BACKLOG_BYTES_MAX: u64 = 12 << 20;
 /// A payload is in memory for its delivery, and once more in its staged object.
 const PAYLOAD_COPIES: u64 = 2;
 
