@@ -3,7 +3,7 @@ import { monitoringEn } from "./monitoring.en";
 import { resourcesEn } from "./resources.en";
 import { rulesEn } from "./rules.en";
 import { sitesEn } from "./sites.en";
-import { streamSettingsEn } from "./streamSettings.en";
+import { bucketRoutesEn, streamSettingsEn } from "./streamSettings.en";
 import { topicsEn } from "./topics.en";
 import { viewsEn } from "./views.en";
 import { workflowsEn } from "./workflows.en";
@@ -469,6 +469,7 @@ export const en = {
     },
     maxBytes: "Maximum size",
     settings: streamSettingsEn,
+    bucket: bucketRoutesEn,
     moreSettings: "More settings",
     tabs: {
       records: "Records",

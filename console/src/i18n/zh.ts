@@ -4,7 +4,7 @@ import { monitoringZh } from "./monitoring.zh";
 import { resourcesZh } from "./resources.zh";
 import { rulesZh } from "./rules.zh";
 import { sitesZh } from "./sites.zh";
-import { streamSettingsZh } from "./streamSettings.zh";
+import { bucketRoutesZh, streamSettingsZh } from "./streamSettings.zh";
 import { topicsZh } from "./topics.zh";
 import { viewsZh } from "./views.zh";
 import { workflowsZh } from "./workflows.zh";
@@ -457,6 +457,7 @@ export const zh: typeof en = {
     },
     maxBytes: "最大容量",
     settings: streamSettingsZh,
+    bucket: bucketRoutesZh,
     moreSettings: "更多设置",
     tabs: {
       records: "记录",

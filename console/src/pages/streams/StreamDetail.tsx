@@ -17,6 +17,7 @@ import { Captures } from "../groups/Captures";
 import { columns, MessageTable } from "../messages/MessageTable";
 import { PAGE_SIZE, PositionControls, RecordPager, usePosition } from "../messages/position";
 import { StreamSearch } from "../messages/Search";
+import { BucketRoutes } from "./BucketRoutes";
 import { LargestSubjects } from "./DiskUsage";
 import { hasShards, streamActions, ViewToStreamDialog } from "./dialogs";
 import { CapturedSubjects } from "./Streams";
@@ -51,6 +52,7 @@ export function StreamDetail({ name }: { name: string }) {
               ]}
             />
             {!stream.view && tab !== "search" && <History kind="stream" name={name} />}
+            {tab !== "search" && <BucketRoutes stream={stream} />}
             <ParamTabs param="tab" value={tab} options={text.tabs} />
             <Card>
               {tab === "records" && <Records stream={stream} />}
