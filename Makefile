@@ -26,6 +26,7 @@ ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka kafka_view_offsets amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols topics web_clients
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
+BUCKET_TESTS := mqtt mqtt_order nats jetstream jetstream_consumers objects kafka kafka_transactions amqp amqp_queues amqp10 rocketmq cross_protocol pipelines
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
 CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq stream_settings end_to_end
 # It also runs these tests of other files, which take a real client through the remaining features.
@@ -58,7 +59,7 @@ BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || 
 
 TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
 CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
-FULL_STEPS := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg interop-cluster interop-shards interop-zones build interop-release console-fleet bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
+FULL_STEPS := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg interop-cluster interop-shards interop-zones interop-bucket build interop-release console-fleet bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
@@ -190,6 +191,9 @@ interop-shards: ## clients: the same with three data shards, and more tests of s
 
 interop-zones: ## clients: the deny matrix and Kafka's transactions on three zones, with readers that use a follower
 	INTEROP_ZONES=1 $(MAKE) interop-cluster DATA_SHARDS=1 CLUSTER_TESTS="deny_matrix kafka_transactions"
+
+interop-bucket: test-build clients ## clients: the main protocol tests with every stream as a bucket stream; fails if a file stages less than half of its bytes
+	INTEROP_BUCKET=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(BUCKET_TESTS)) -m "$(EVERYDAY)" $(PYTEST_ARGS)
 
 interop-release: build clients ## clients: the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)

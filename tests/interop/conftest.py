@@ -9,6 +9,9 @@ With INTEROP_CLUSTER=1 each server is a cluster of three nodes, and consecutive 
 Tests with the marker `single_node` are then skipped. INTEROP_DATA_SHARDS=N gives each cluster N data shards,
 and with several it skips the tests with the marker `one_shard`. INTEROP_ZONES=1 puts each node into a zone, and Kafka's
 readers into that of a follower.
+
+With INTEROP_BUCKET=1 every stream of a single server is a bucket stream. The run must have one process. It prints the
+share of each file's bytes that was staged, and fails if one is below half.
 """
 
 import os
@@ -16,6 +19,7 @@ import uuid
 
 import pytest
 
+from harness import forced_staging
 from harness.auth_proxy import AuthenticatedServer
 from harness.cluster import BalancedCluster
 from harness.config import PROTOCOLS
@@ -35,7 +39,9 @@ def external_addresses():
 EXTERNAL = external_addresses()
 IS_CLUSTER = bool(os.environ.get("INTEROP_CLUSTER"))
 HAS_SHARDS = int(os.environ.get("INTEROP_DATA_SHARDS") or 1) > 1
-PLAIN_CLASS = BalancedCluster if IS_CLUSTER else Server
+IS_STAGING = bool(os.environ.get("INTEROP_BUCKET"))
+SINGLE_CLASS = forced_staging.StagingServer if IS_STAGING else Server
+PLAIN_CLASS = BalancedCluster if IS_CLUSTER else SINGLE_CLASS
 SERVER_CLASS = AuthenticatedServer if os.environ.get("INTEROP_LOGIN") else PLAIN_CLASS
 
 
@@ -45,6 +51,18 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.skip(reason=marker.args[0]))
         elif HAS_SHARDS and (marker := item.get_closest_marker("one_shard")):
             item.add_marker(pytest.mark.skip(reason=marker.args[0]))
+
+
+def pytest_sessionfinish(session):
+    if IS_STAGING and not forced_staging.has_staged_enough():
+        session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
+
+
+def pytest_terminal_summary(terminalreporter):
+    if IS_STAGING:
+        terminalreporter.section("bytes that were staged")
+        for line in forced_staging.report():
+            terminalreporter.line(line)
 
 
 @pytest.fixture(scope="module")
