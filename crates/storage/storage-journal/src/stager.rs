@@ -9,7 +9,6 @@
 //! without a bucket stream passes its writes through, and has no thread for this.
 
 mod draft;
-mod quiet;
 mod waiting;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,11 +20,11 @@ use hashbrown::HashMap;
 use storage::batch::BatchHeader;
 use storage::{
     Append, CommitCallback, DownloadCallback, DownloadedObject, LogId, ObjectLease, Op,
-    PayloadRoute, RoutedBytes, StagedBatch, StagedRecords, SubmitError, WriteBatch, WriteMode,
+    PayloadRoute, QuietStreams, RoutedBytes, StagedBatch, StagedRecords, StreamKey, SubmitError,
+    WriteBatch, WriteMode,
 };
 
 use self::draft::{Draft, encoded_batch, payload_bytes};
-use self::quiet::{QuietStreams, StreamKey};
 use self::waiting::{Destination, DueUpload, Payload, UploadOutcome, WaitingWrites, Write};
 use crate::format::tier_rows::TierEpoch;
 use crate::objects::{CachedContent, ObjectError, ObjectInfo};

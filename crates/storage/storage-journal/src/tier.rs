@@ -147,6 +147,11 @@ impl ObjectTier {
         &self.store
     }
 
+    /// Returns the settings of bucket streams.
+    pub fn staging_options(&self) -> StagingOptions {
+        self.options.staging
+    }
+
     /// Suspends the deletion of objects, so that a backup can copy them.
     pub fn hold_deletions(&self) -> DeletionHold<'_> {
         self.deletion_holds.fetch_add(1, Ordering::AcqRel);

@@ -32,6 +32,7 @@ mod log_part;
 mod measure;
 pub mod memory;
 mod namespace;
+mod quiet_streams;
 pub mod ranges;
 mod read_memory;
 mod record_memory;
@@ -64,6 +65,7 @@ pub use measure::measure;
 pub use namespace::{
     BOOKMARKS_TABLE, ROWS as TENANT_ROWS_TABLE, bookmarks_of_log, row_in_tenant, tenant_of_log,
 };
+pub use quiet_streams::{QuietStreams, StreamKey};
 pub use read_memory::{
     LARGE_BATCH_BYTES, ReadAccount, ReadCharge, ReadMemory, ReadScope, ReadSource, ReaderThread,
     Reservation, ReserveError, reserve,

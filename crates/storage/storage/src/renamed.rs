@@ -141,6 +141,8 @@ impl Engine for RenamingEngine {
         fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;
         fn stats() -> EngineStats;
         fn pending_bytes() -> u64;
+        fn lease_objects() -> Option<crate::staging::ObjectLease>;
+        fn download_staged(object: u64, length: u32, done: crate::staging::DownloadCallback);
         fn index_memory(tenant: u32) -> IndexMemory;
         fn stored_bytes() -> BTreeMap<u32, StoredBytes>;
         fn close();

@@ -250,6 +250,8 @@ impl Engine for TenantEngine {
     delegate! {
         fn load(task: LoadTask);
         fn clock_ms() -> i64;
+        fn lease_objects() -> Option<crate::staging::ObjectLease>;
+        fn download_staged(object: u64, length: u32, done: crate::staging::DownloadCallback);
         fn applied_index() -> Option<u64>;
     }
 }

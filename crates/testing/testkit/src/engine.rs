@@ -155,6 +155,8 @@ impl Engine for FaultyEngine {
             -> Result<Vec<(Subject, SubjectSpan)>, ReadError>;
         fn appended_since(log: LogId, clock_ms: i64) -> Result<Offset, ReadError>;
         fn clock_ms() -> i64;
+        fn lease_objects() -> Option<storage::ObjectLease>;
+        fn download_staged(object: u64, length: u32, done: storage::DownloadCallback);
         fn deleted(log: LogId, range: Range<Offset>, limit: usize) -> Vec<Range<Offset>>;
         fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;

@@ -1,6 +1,6 @@
 //! Selects the bucket streams whose traffic is not worth an upload.
 //!
-//! A shard replicates a fixed rate at once, and gives it to the streams that had the least traffic
+//! A fixed rate of each shard needs no upload. It goes to the streams that had the least traffic
 //! in the previous second. A new stream counts as quiet until it has used that rate alone.
 
 use std::time::{Duration, Instant};
@@ -11,9 +11,11 @@ const WINDOW: Duration = Duration::from_secs(1);
 
 /// Identifies a bucket stream on a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct StreamKey {
-    pub(super) tenant: u32,
-    pub(super) stream: u64,
+pub struct StreamKey {
+    /// The number of its tenant.
+    pub tenant: u32,
+    /// A number that is unique in that tenant.
+    pub stream: u64,
 }
 
 #[derive(Debug, Default)]
@@ -24,8 +26,9 @@ struct Traffic {
     is_busy: bool,
 }
 
+/// The recent traffic of the bucket streams of a shard.
 #[derive(Debug)]
-pub(super) struct QuietStreams {
+pub struct QuietStreams {
     bytes_per_window: u64,
     window_end: Option<Instant>,
     /// The streams that were written in this window or the previous one.
@@ -35,13 +38,14 @@ pub(super) struct QuietStreams {
 }
 
 impl QuietStreams {
-    pub(super) fn new(bytes_per_second: u64) -> Self {
+    /// Creates a selection in which the quietest streams share `bytes_per_second`.
+    pub fn new(bytes_per_second: u64) -> Self {
         let streams = HashMap::new();
         Self { bytes_per_window: bytes_per_second, window_end: None, streams, admitted_bytes: 0 }
     }
 
-    /// Counts a payload, and returns `true` if it should be replicated at once.
-    pub(super) fn admit(&mut self, stream: StreamKey, bytes: u64, now: Instant) -> bool {
+    /// Counts a payload, and returns `true` if it should not be uploaded.
+    pub fn admit(&mut self, stream: StreamKey, bytes: u64, now: Instant) -> bool {
         if self.window_end.is_none_or(|end| now >= end) {
             self.start_window(now);
         }
