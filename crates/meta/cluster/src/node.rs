@@ -45,6 +45,8 @@ pub struct NodeOptions {
     pub roles: Roles,
     /// The zone of the node, or empty if it has none.
     pub zone: String,
+    /// The networks of the clients in that zone, in CIDR notation. They are only passed on.
+    pub zone_networks: Vec<String>,
     /// Whether the node compresses the records that it replicates to other zones.
     pub compresses: bool,
     /// The version of the server.
@@ -438,6 +440,7 @@ async fn start_tasks(
         address: advertise,
         roles,
         zone: options.zone,
+        zone_networks: options.zone_networks,
         version: options.version,
         endpoints: options.endpoints,
         ..NodeView::default()

@@ -153,6 +153,8 @@ pub struct NodeView {
     pub address: String,
     /// Its zone, or empty if it has none.
     pub zone: String,
+    /// The networks of the clients in its zone, in CIDR notation.
+    pub zone_networks: Vec<String>,
     /// Its roles.
     pub roles: Roles,
     /// The version of its server, or empty if it has not reported yet.

@@ -56,6 +56,7 @@ fn start_on(
         version: "1".to_owned(),
         timing: Timing::default(),
         endpoints: Vec::new(),
+        zone_networks: Vec::new(),
         replica: replica.clone().map(|replica| replica as _),
         shard_storage: None,
         data_shards: 1,

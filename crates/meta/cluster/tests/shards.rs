@@ -97,6 +97,7 @@ impl TestNode {
             version: "1".to_owned(),
             timing: Timing::default(),
             endpoints: Vec::new(),
+            zone_networks: Vec::new(),
             replica: replica.clone(),
             shard_storage: replica.is_some().then(|| self.disks.clone() as _),
             data_shards: 1,

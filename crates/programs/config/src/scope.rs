@@ -36,6 +36,7 @@ const NODE_KEYS: &[&str] = &[
     "cluster.roles",
     "cluster.secret",
     "cluster.zone",
+    "cluster.zone_networks",
     // The size of its machine.
     "alarms.min_disk_free",
     "cluster.retained_log_bytes",

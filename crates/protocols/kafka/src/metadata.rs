@@ -50,7 +50,8 @@ pub(crate) async fn handle(request: MetadataRequest, cx: TaskContext) -> Request
         Err(close) => return RequestStatus::Close(close),
     };
 
-    let placement = Placement::of(&cx.peer);
+    let client_id = cx.header.client_id.as_ref().map_or("", Text::as_str);
+    let placement = Placement::of(&cx.peer).for_client(client_id, cx.peer.remote.ip());
     // When listing all topics, omit the streams whose names Kafka clients cannot use, such as those
     // of some stream queues.
     let mut topics: Vec<_> = streams
@@ -155,7 +156,7 @@ fn topic(
             topic.is_internal = stream.internal;
             topic.partitions = (0..stream.partitions)
                 .map(|index| {
-                    let assignment = placement.assignment(&stream.name, &stream.shards, index);
+                    let assignment = placement.assignment_in_zone(stream, index);
                     MetadataResponsePartition {
                         error_code: assignment.error().into(),
                         partition_index: i32::try_from(index).unwrap_or(i32::MAX),

@@ -3,15 +3,28 @@
 //! Every broker serves every partition and group. In a cluster, a partition has the replicas of its
 //! shard, and clients are sent to the node that has the data if it serves clients.
 //!
+//! The partitions of a bucket stream are an exception. Metadata names a broker in the client's zone,
+//! which uploads the batches and sends only their places to the leader (ADR 178).
+//!
 //! A *shard* is a replicated log that stores many partitions.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use broker_api::{Node, Peer, ShardId, ShardNodes, Topology};
+use broker_api::{Node, Peer, ShardId, ShardNodes, StreamStatus, Topology};
 use kafka_codec::ErrorCode;
 
 /// The id of the leader of a partition that has none.
 const NO_LEADER: i32 = -1;
+
+/// The keys with which a client id names the zone of its client, as for Inkless and for WarpStream.
+const ZONE_KEYS: [&str; 3] = ["diskless_az", "warpstream_az", "ws_az"];
+
+/// Returns the zone in a client id such as `billing,diskless_az=eu-west-1a`.
+fn zone_in_client_id(client_id: &str) -> Option<&str> {
+    let mut items = client_id.split(',').filter_map(|item| item.trim().split_once('='));
+    items.find(|(key, _)| ZONE_KEYS.contains(key)).map(|(_, zone)| zone)
+}
 
 /// A broker and its address for one client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +51,8 @@ pub(crate) struct Placement {
     topology: Option<Arc<Topology>>,
     /// The brokers that the client can reach. There is at least one.
     pub(crate) brokers: Vec<Broker>,
+    /// The ids of those in the client's zone in ascending order, after [`Self::for_client`].
+    in_zone: Vec<i32>,
 }
 
 /// Returns the host and port to advertise to a client.
@@ -85,7 +100,19 @@ impl Placement {
         if brokers.is_empty() {
             brokers.push(own);
         }
-        Self { topology, brokers }
+        Self { topology, brokers, in_zone: Vec::new() }
+    }
+
+    /// Takes the client's zone from its client id, or else from its address.
+    pub(crate) fn for_client(mut self, client_id: &str, address: IpAddr) -> Self {
+        let of_address = || self.topology.as_ref()?.zone_of_address(address);
+        let Some(zone) = zone_in_client_id(client_id).or_else(of_address) else { return self };
+
+        let in_zone = self.brokers.iter().filter(|broker| broker.rack.as_deref() == Some(zone));
+        let mut ids: Vec<i32> = in_zone.map(|broker| broker.id).collect();
+        ids.sort_unstable();
+        self.in_zone = ids;
+        self
     }
 
     /// Returns the broker that clients should use for a partition at the default tenant's home, or for
@@ -119,6 +146,35 @@ impl Placement {
         self.assignment_on(topic, partition, id.unwrap_or(ShardId::DEFAULT_HOME))
     }
 
+    /// Like [`Self::assignment`], but a broker in the client's zone leads the partition of a bucket
+    /// stream, if there is one.
+    pub(crate) fn assignment_in_zone(&self, stream: &StreamStatus, partition: u32) -> Assignment {
+        let id = stream.shards.get(partition as usize).copied().unwrap_or(ShardId::DEFAULT_HOME);
+        match &self.topology {
+            Some(topology) if stream.retention.is_bucket_stream && !self.in_zone.is_empty() => {
+                let shard = topology.shard(id);
+                Assignment::led_by(self.broker_in_zone(&shard), &shard, topology)
+            }
+            Some(_) | None => self.assignment_on(&stream.name, partition, id),
+        }
+    }
+
+    /// Returns the broker in the client's zone for the partitions of a shard: its leader, or else one
+    /// with a replica, from which consumers can read. All clients of the zone get the same, so that
+    /// the objects are large.
+    ///
+    /// The choice ignores whether a replica is in sync, because that changes without a new leader epoch.
+    fn broker_in_zone(&self, shard: &ShardNodes) -> i32 {
+        if let Some(leader) = shard.leader.filter(|leader| self.in_zone.contains(leader)) {
+            return leader;
+        }
+
+        let has_replica = |id: &i32| shard.replicas.iter().any(|replica| replica.node == *id);
+        let with_replica: Vec<i32> = self.in_zone.iter().copied().filter(has_replica).collect();
+        let candidates = if with_replica.is_empty() { &self.in_zone } else { &with_replica };
+        candidates[usize::from(shard.id.0) % candidates.len()]
+    }
+
     /// Returns the nodes that a partition has, or would have, on a shard.
     pub(crate) fn assignment_on(&self, topic: &[u8], partition: u32, id: ShardId) -> Assignment {
         let default_broker = self.broker_for(topic, partition).id;
@@ -128,14 +184,33 @@ impl Placement {
         // real one. With several, the choice depends on the partition's shard.
         let advertised =
             if topology.shards.len() > 1 { self.leader_of(&shard).id } else { default_broker };
+        Assignment::led_by(advertised, &shard, topology)
+    }
 
+    /// Returns the broker for the partitions of a data shard. If its leader serves no clients, one
+    /// broker stands in for it, so that a fetch concerns few shards.
+    fn leader_of(&self, shard: &ShardNodes) -> &Broker {
+        let leading = self.brokers.iter().find(|broker| Some(broker.id) == shard.leader);
+        leading.unwrap_or(&self.brokers[usize::from(shard.id.0) % self.brokers.len()])
+    }
+}
+
+impl Assignment {
+    /// Returns the assignment of a partition that only its leader has.
+    fn of(leader: i32, epoch: i32) -> Self {
+        Self { leader, epoch, replicas: vec![leader], in_sync: vec![leader], offline: Vec::new() }
+    }
+
+    /// Returns the nodes of a partition on `shard`, for which the broker `advertised` is named as the
+    /// leader.
+    fn led_by(advertised: i32, shard: &ShardNodes, topology: &Topology) -> Self {
         let epoch = topology.leader_epoch;
         // Report a missing leader only for a shard with known replicas. One without them is so new
         // that this node has not heard of it yet.
         let mut assignment = if shard.leader.is_none() && !shard.replicas.is_empty() {
-            Assignment { leader: NO_LEADER, epoch, ..Assignment::default() }
+            Self { leader: NO_LEADER, epoch, ..Self::default() }
         } else {
-            Assignment::of(advertised, epoch)
+            Self::of(advertised, epoch)
         };
 
         // Clients expect the leader among the replicas, so `Assignment::of` has already listed the
@@ -156,20 +231,6 @@ impl Placement {
         assignment
     }
 
-    /// Returns the broker for the partitions of a data shard. If its leader serves no clients, one
-    /// broker stands in for it, so that a fetch concerns few shards.
-    fn leader_of(&self, shard: &ShardNodes) -> &Broker {
-        let leading = self.brokers.iter().find(|broker| Some(broker.id) == shard.leader);
-        leading.unwrap_or(&self.brokers[usize::from(shard.id.0) % self.brokers.len()])
-    }
-}
-
-impl Assignment {
-    /// Returns the assignment of a partition that only its leader has.
-    fn of(leader: i32, epoch: i32) -> Self {
-        Self { leader, epoch, replicas: vec![leader], in_sync: vec![leader], offline: Vec::new() }
-    }
-
     /// Returns the error of the partition in a `Metadata` or `DescribeTopicPartitions` response.
     pub(crate) fn error(&self) -> ErrorCode {
         if self.leader == NO_LEADER { ErrorCode::LeaderNotAvailable } else { ErrorCode::None }
@@ -188,7 +249,7 @@ pub(crate) fn is_node(node: &Node, id: i32) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use broker_api::{ClusterNode, NodeEndpoint, ReplicaKind, ShardReplica};
+    use broker_api::{ClusterNode, NodeEndpoint, ReplicaKind, Retention, ShardReplica, StreamRef};
 
     use super::*;
 
@@ -253,6 +314,65 @@ mod tests {
         let offline = vec![3];
         assert_eq!(assignment, Assignment { leader: -1, epoch: 7, replicas, in_sync, offline });
         assert_eq!(assignment.error(), ErrorCode::LeaderNotAvailable);
+    }
+
+    /// Returns the placement of a cluster whose nodes 1 to 6 are in the zones `a`, `b`, `c`, `c`, `d`
+    /// and `d`. The first three have replicas, and node 2 leads.
+    fn zones() -> Placement {
+        let networks = ["10.0.0.0/8", "10.2.0.0/16", "10.3.0.0/16"];
+        let in_zone = |(id, zone): (i32, &str)| ClusterNode {
+            zone: Some(zone.to_owned()),
+            zone_networks: Vec::from_iter(
+                networks.get(id as usize - 1).map(|it| it.parse().unwrap()),
+            ),
+            ..node(id, true, ReplicaKind::Voter)
+        };
+        placement((1..).zip(["a", "b", "c", "c", "d", "d"]).map(in_zone).collect())
+    }
+
+    fn status(is_bucket_stream: bool) -> StreamStatus {
+        StreamStatus {
+            requested: StreamRef::Id([1; 16]),
+            name: "orders".into(),
+            id: [1; 16],
+            partitions: 8,
+            shards: Vec::new(),
+            internal: false,
+            retention: Retention { is_bucket_stream, ..Retention::default() },
+            error: None,
+        }
+    }
+
+    #[test]
+    fn bucket_stream_is_led_by_one_broker_in_the_zone_of_the_client() {
+        let cases = [
+            ("app,diskless_az=a", "192.0.2.1", 1),
+            ("warpstream_az=c, other=1", "10.1.0.1", 3),
+            ("ws_az=d", "192.0.2.1", 6),
+            ("app", "10.1.0.1", 1),
+            ("app", "10.2.0.1", 2),
+            ("app", "::ffff:10.3.0.1", 3),
+            ("app", "192.0.2.1", 2),
+            ("diskless_az=unknown", "10.1.0.1", 2),
+        ];
+        for (client_id, address, leader) in cases {
+            let placement = zones().for_client(client_id, address.parse().unwrap());
+            for partition in 0..8 {
+                let assignment = placement.assignment_in_zone(&status(true), partition);
+                assert_eq!(
+                    (assignment.leader, assignment.epoch),
+                    (leader, 7),
+                    "{client_id} {address}"
+                );
+                assert_eq!([assignment.replicas[0], assignment.in_sync[0]], [leader; 2]);
+            }
+        }
+    }
+
+    #[test]
+    fn ordinary_stream_is_led_by_its_leader_in_every_zone() {
+        let placement = zones().for_client("diskless_az=a", [10, 1, 0, 1].into());
+        assert_eq!(placement.assignment_in_zone(&status(false), 0).leader, 2);
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! The nodes of a cluster, as sessions describe them to clients (ADR 67).
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwapOption;
+use security::IpNet;
 
 use crate::{ShardId, ShardNodes};
 
@@ -56,6 +58,8 @@ pub struct ClusterNode {
     pub name: String,
     /// The zone of the node, if it has one.
     pub zone: Option<String>,
+    /// The networks of the clients in that zone.
+    pub zone_networks: Vec<IpNet>,
     /// `true` if the leader hears from the node.
     pub is_online: bool,
     /// `true` if the node is an online broker that is neither draining nor cut off from a shard.
@@ -127,6 +131,15 @@ impl Topology {
     /// Returns the node with this number.
     pub fn node(&self, id: i32) -> Option<&ClusterNode> {
         self.nodes.iter().find(|node| node.id == id)
+    }
+
+    /// Returns the zone of the node that has declared the smallest network with this address.
+    pub fn zone_of_address(&self, address: IpAddr) -> Option<&str> {
+        let declared = self.nodes.iter().flat_map(|node| {
+            node.zone_networks.iter().map(move |network| (network, node.zone.as_deref()))
+        });
+        let matching = declared.filter(|(network, _)| network.contains(address));
+        matching.max_by_key(|(network, zone)| (network.prefix_len(), *zone))?.1
     }
 
     /// Returns the nodes that clients should connect to.

@@ -39,6 +39,11 @@ impl IpNet {
         Self { first, prefix_len: bits.min(address_bits(first)) }
     }
 
+    /// Returns the number of bits that all addresses of the network share.
+    pub fn prefix_len(&self) -> u8 {
+        self.prefix_len
+    }
+
     /// Returns `true` if `address` is in the network.
     pub fn contains(&self, address: IpAddr) -> bool {
         address.to_canonical().is_ipv4() == self.first.is_ipv4()

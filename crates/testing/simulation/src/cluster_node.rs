@@ -35,6 +35,7 @@ pub(crate) async fn start(process: &Process) -> Option<Node> {
         version: "1".to_owned(),
         timing: timing(world),
         endpoints: Vec::new(),
+        zone_networks: Vec::new(),
         replica: Some(replica),
         shard_storage: Some(Arc::new(process.clone())),
         data_shards: world.data_shards,

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use crate::schema::section;
 use crate::{
-    ByteSize, Config, ConfigDuration, ConfigError, EngineKind, LoadedConfig, NodeConfig,
+    ByteSize, Config, ConfigDuration, ConfigError, EngineKind, LoadedConfig, Networks, NodeConfig,
     OptionalLimit, Secret,
 };
 
@@ -15,6 +15,8 @@ const SECRET_BYTES_MIN: usize = 32;
 
 /// Maximum length of the name of a zone in bytes.
 const ZONE_BYTES_MAX: usize = 255;
+/// Maximum number of the networks of a zone. Every report of a node repeats them.
+const ZONE_NETWORKS_MAX: usize = 64;
 /// Maximum number of data shards, as in the crate `cluster`.
 const DATA_SHARDS_MAX: u64 = 64;
 
@@ -41,6 +43,9 @@ section! {
         /// The zone of this node, such as an availability zone or a rack. With three or more zones,
         /// every shard survives the loss of one. Kafka clients get it as the rack of the broker.
         pub zone: String = String::new(),
+        /// The networks of the clients in this node's zone. Kafka clients in them send the batches
+        /// of bucket streams to a node of that zone, which uploads them.
+        pub zone_networks: Networks = Networks::default(),
         /// Whether messages are compressed on their way to another zone or to the standby site.
         /// Compressed sizes can reveal content to someone who observes that traffic.
         pub compression: bool = true,
@@ -179,6 +184,11 @@ impl LoadedConfig {
         if cluster.zone.len() > ZONE_BYTES_MAX || cluster.zone.contains(char::is_whitespace) {
             let message = format!("expected a name of up to {ZONE_BYTES_MAX} bytes without spaces");
             return Err(self.invalid("cluster.zone", &message));
+        }
+        let networks = cluster.zone_networks.0.len();
+        if networks > ZONE_NETWORKS_MAX || (networks > 0 && cluster.zone.is_empty()) {
+            let message = format!("expected up to {ZONE_NETWORKS_MAX} networks, and cluster.zone");
+            return Err(self.invalid("cluster.zone_networks", &message));
         }
         if cluster.peers.is_empty() && !cluster.has_storage() {
             return Err(

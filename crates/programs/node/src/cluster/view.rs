@@ -123,6 +123,7 @@ pub fn topology(
         name: node.name.clone(),
         is_online: node.is_online,
         zone: zone_of(node),
+        zone_networks: node.zone_networks.iter().filter_map(|text| text.parse().ok()).collect(),
         is_serving: is_serving(node),
         is_quorum_critical: stop_risk(view, node).is_some(),
         replica: match node.replica {

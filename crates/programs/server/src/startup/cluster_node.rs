@@ -376,6 +376,7 @@ fn start_node(
             engine: keys.has_role("engine"),
         },
         zone: keys.zone.clone(),
+        zone_networks: keys.zone_networks.0.iter().map(ToString::to_string).collect(),
         compresses: keys.compression,
         replace_after: keys.replace_after.0.map(|delay| Duration::from_millis(delay.0)),
         version: VERSION.to_owned(),
