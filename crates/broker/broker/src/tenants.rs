@@ -247,6 +247,11 @@ impl Tenants {
         self.shard_channels().own()
     }
 
+    /// Returns the engine that all tenants share.
+    pub fn engine(&self) -> &Arc<dyn Engine> {
+        &self.engine
+    }
+
     /// Returns `false` on a new data shard until it has the users and the tenants of shard 0.
     pub fn has_metadata(&self) -> bool {
         self.meta.is_usable()

@@ -87,7 +87,9 @@ pub use local_client::{CallError, LocalClient, LocalClients, LocalEvent, Pending
 #[cfg(feature = "memory-transport")]
 pub use memory_network::{MemoryClient, MemoryNetwork};
 #[cfg(feature = "cluster")]
-pub use shard_client::HandoverAction;
+pub use shard_client::{
+    HandoverAction, NodeUploads, UploadCallback, UploadOptions, UploadRoute, UploadStore,
+};
 #[cfg(feature = "cluster")]
 pub use shard_connection_state::{Confirm, PeerDial, Quorum, ShardConnectionStats};
 #[cfg(feature = "cluster")]

@@ -5,7 +5,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use broker::{LocalReplicas, SlotDispatcher};
 use broker_api::{ConnId, Login, Request, RequestId, WorkerAddress};
-use shard_client::{FailoverStats, HandoverStep, PostWakeup, ReplicaWakeup, ShardConnectionId};
+use shard_client::{
+    FailoverStats, HandoverStep, PostWakeup, ReplicaWakeup, ShardConnectionId, UploadAccess,
+};
 use tokio::sync::{Notify, mpsc};
 
 use crate::transport::shard_connection_stream::ShardConnectionStream;
@@ -55,6 +57,10 @@ pub(crate) enum ShardConnectionCommand {
     EnableReplicaReads(ReplicaAccess),
     /// A fetch has waited for a replica.
     ReplicaWakeup(ReplicaWakeup),
+    /// The worker may pass the batches of bucket streams through the object store.
+    EnableUploads(UploadAccess),
+    /// An upload or a download of such batches has ended.
+    UploadWakeup,
     /// The worker may use direct routes. Contains the name of this node.
     EnableDirect(String, mpsc::UnboundedSender<PeerDial>),
     /// A peer connection for direct routes from the node with this name.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use broker::{BrokerEvent, KernelSlot, LocalReplicas, TenantEventSender, TenantId};
 use broker_api::ShardId;
-use shard_client::HandoverStep;
+use shard_client::{HandoverStep, NodeUploads, UploadAccess};
 use tokio::sync::mpsc;
 
 use crate::broker_access::TenantEvent;
@@ -170,16 +170,33 @@ impl ShardConnections {
     /// Lets the workers read the followers on this node for the clients in its zone (ADR 177).
     pub fn enable_replica_reads(&self, replicas: &Arc<LocalReplicas>) {
         for worker in 0..self.local_clients.workers() {
-            // The queues hold this command until the worker takes it, so it must not keep them alive.
-            let queues = Arc::downgrade(&self.worker_queues);
-            let post = Arc::new(move |wakeup| {
-                let command = Box::new(ShardConnectionCommand::ReplicaWakeup(wakeup));
-                if let Some(queues) = queues.upgrade() {
-                    queues.push(worker, WorkerMessage::ShardConnection(ShardId::META, command));
-                }
-            });
+            let post = self.poster(worker);
+            let post = Arc::new(move |wakeup| post(ShardConnectionCommand::ReplicaWakeup(wakeup)));
             let access = ReplicaAccess(replicas.clone(), post);
             self.send(worker, ShardConnectionCommand::EnableReplicaReads(access));
+        }
+    }
+
+    /// Lets the workers upload the batches of their clients for bucket streams, and download those
+    /// that other nodes have uploaded (ADR 178).
+    pub fn enable_uploads(&self, node: &Arc<NodeUploads>) {
+        for worker in 0..self.local_clients.workers() {
+            let post = self.poster(worker);
+            let wake = Arc::new(move || post(ShardConnectionCommand::UploadWakeup));
+            let access = UploadAccess { node: node.clone(), wake };
+            self.send(worker, ShardConnectionCommand::EnableUploads(access));
+        }
+    }
+
+    /// Returns a function that passes commands to a worker from any thread.
+    fn poster(&self, worker: u16) -> impl Fn(ShardConnectionCommand) + Send + Sync + use<> {
+        // The queues hold the function until the worker takes it, so it must not keep them alive.
+        let queues = Arc::downgrade(&self.worker_queues);
+        move |command| {
+            if let Some(queues) = queues.upgrade() {
+                queues
+                    .push(worker, WorkerMessage::ShardConnection(ShardId::META, Box::new(command)));
+            }
         }
     }
 

@@ -4,12 +4,15 @@
 //! A large reply goes into a second stream (`bulk`), which is sent in chunks between the other
 //! frames. An acknowledgement for another connection therefore waits for at most one chunk.
 
+mod objects;
+
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use broker_api::{ConnId, Delivery, Now};
 use hashbrown::HashMap;
 
+use self::objects::RemoteObjects;
 use crate::compression::is_compressible_reply;
 use crate::error::ShardConnectionError;
 use crate::frame::{CREDIT_STEP, FromLeader, HandoverStep, Receiver};
@@ -65,6 +68,7 @@ pub(crate) struct Downlink {
     pub(crate) spent_credit: usize,
     /// The part of `spent_credit` that can be returned.
     pub(crate) credit_to_return: usize,
+    pub(crate) objects: RemoteObjects,
     messages: SentMessages,
     /// The deliveries that follow the last frame.
     receivers: Vec<Receiver>,
@@ -113,6 +117,7 @@ impl Downlink {
             connections: HashMap::new(),
             spent_credit: 0,
             credit_to_return: 0,
+            objects: RemoteObjects::default(),
             messages: SentMessages::default(),
             receivers: Vec::new(),
             receiver_bytes: 0,
@@ -360,6 +365,6 @@ impl Downlink {
 
     pub(crate) fn memory(&self) -> usize {
         let bulk = usize::try_from(self.bulk.queued - self.bulk.moved).unwrap_or(usize::MAX);
-        self.transport.memory() + self.messages.memory() + bulk
+        self.transport.memory() + self.messages.memory() + self.objects.memory() + bulk
     }
 }

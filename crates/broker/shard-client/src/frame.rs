@@ -2,8 +2,14 @@
 //!
 //! A frame concerns the connection that its target names, unless its description says otherwise.
 
+use std::ops::Range;
+
 use broker::TenantId;
-use broker_api::{ConnId, Delivery, DeliveryTag, Matched, Notice, Reply, Request, RequestId};
+use broker_api::{
+    AckLevel, Append, AppendTransaction, ConnId, Delivery, DeliveryTag, Matched, Notice, Reply,
+    Request, RequestId, StreamRef,
+};
+use bytes::Bytes;
 use security::RateLimit;
 use wire::Wire;
 
@@ -62,6 +68,74 @@ pub(crate) enum ToLeader {
     Holding,
     /// The worker at this end of the shard connection has completed a step.
     Handover(HandoverStep),
+    /// A request whose batch the leader has downloaded.
+    Staged(StagedAppend),
+    /// A request of the shard connection about staged objects.
+    Object(ObjectRequest),
+}
+
+/// A broker node's part of the exchange in [`crate::uploads`]. A leader that cannot decode it never
+/// gets it, because it grants no uploads.
+#[derive(Debug, Wire)]
+pub(crate) enum ObjectRequest {
+    /// Asks for a lease, for objects that are encrypted with this key.
+    Lease { key_id: Option<u32> },
+    /// Asks the leader to download an object of `length` bytes. `workers` is the number of shard
+    /// connections that ask for it.
+    Download { object: u64, length: u32, workers: u32 },
+    /// No further request names this object.
+    Release(u64),
+}
+
+/// The leader's answer to an [`ObjectRequest`].
+#[derive(Debug, Wire)]
+pub(crate) enum ObjectReply {
+    /// The id and the name of each object. There are none while the leader stages nothing.
+    Lease { objects: Vec<(u64, String)>, duration_ms: u64 },
+    /// The leader grants no lease, because it encrypts with another key.
+    OtherKey,
+    /// Requests can name places in this object.
+    Downloaded(u64),
+    /// The object cannot be used. Contains the cause.
+    Failed(u64, String),
+}
+
+/// An [`Append`] with the id of its request. In place of the batch, it ends with the id of an object,
+/// a position and a length. A tuple has no field names, so its frame takes about 70 bytes.
+#[derive(Debug, Wire)]
+pub(crate) struct StagedAppend(
+    RequestId,
+    StreamRef,
+    u32,
+    Option<AppendTransaction>,
+    AckLevel,
+    u64,
+    u32,
+    u32,
+);
+
+impl StagedAppend {
+    pub(crate) fn new(id: RequestId, append: Append, object: u64, position: u32) -> Self {
+        let Append { stream, partition, batch, transaction, ack_level } = append;
+        let length = u32::try_from(batch.len()).expect("the batch is a part of the object");
+        Self(id, stream, partition, transaction, ack_level, object, position, length)
+    }
+
+    /// Returns the id of the object, and the range of the batch in it.
+    pub(crate) fn place(&self) -> (u64, Range<usize>) {
+        let Self(.., object, position, length) = *self;
+        let start = position as usize;
+        (object, start..start.saturating_add(length as usize))
+    }
+
+    pub(crate) fn ack_level(&self) -> AckLevel {
+        self.4
+    }
+
+    pub(crate) fn with_batch(self, batch: Bytes) -> (RequestId, Append) {
+        let Self(id, stream, partition, transaction, ack_level, ..) = self;
+        (id, Append { stream, partition, batch, transaction, ack_level })
+    }
 }
 
 /// A frame from the leader.
@@ -99,6 +173,8 @@ pub(crate) enum FromLeader {
     Failed(String),
     /// Starts a step at the other end of the shard connection.
     Handover(HandoverStep),
+    /// An answer to the shard connection about staged objects.
+    Object(ObjectReply),
 }
 
 /// One delivery: the connection, the number of the message, the subscriptions, the log and offset

@@ -29,6 +29,7 @@ use crate::messages::publisher_on_leader;
 use crate::resume::{Departure, FailoverStats, Resumption, is_unacknowledged};
 use crate::transport::{ClosedShardConnection, KEEP_ALIVE, ShardConnectionId};
 use crate::uplink::Uplink;
+use crate::uploads::UploadAccess;
 use crate::worker::{Output, WorkerSink};
 
 /// The number of turns that one [`Gateway::step`] runs for each tenant.
@@ -114,14 +115,24 @@ impl Gateway {
         }
     }
 
-    /// Makes a new gateway that of a data shard, with the timing of the gateway of shard 0.
-    pub(crate) fn for_shard(self, shard: ShardId, meta: &Self) -> Self {
+    /// Makes a new gateway that of a data shard, with the settings of the gateway of shard 0.
+    pub(crate) fn for_shard(mut self, shard: ShardId, meta: &Self) -> Self {
+        self.leader.uploads.clone_from(&meta.leader.uploads);
         Self { next_shard_conn: shard.0.into(), election_timeout: meta.election_timeout, ..self }
     }
 
     /// Derives the limits on the silence of new shard connections from Raft's election timeout.
     pub(crate) fn set_election_timeout(&mut self, timeout: Duration) {
         self.election_timeout = timeout.max(KEEP_ALIVE);
+    }
+
+    /// Lets the batches of bucket streams pass through the object store, between this node and
+    /// another one (ADR 178).
+    pub(crate) fn enable_uploads(&mut self, access: &UploadAccess) {
+        self.leader.uploads = Some(access.clone());
+        if let Some(uplink) = &mut self.uplink {
+            uplink.uploads = Some(access.clone());
+        }
     }
 
     /// Returns the epoch of the local brokers while this node leads.
@@ -206,6 +217,7 @@ impl Gateway {
             self.election_timeout,
             self.worker_index,
             self.budget.clone(),
+            self.leader.uploads.clone(),
         );
 
         if self.needs_shard_conn() {
@@ -375,7 +387,7 @@ impl Gateway {
         let worker = &mut self.resumption.intercept(worker);
         if let Some(uplink) = &mut self.uplink {
             let is_live = is_unacknowledged(&request);
-            let is_sent = uplink.request(conn, id, request, worker);
+            let is_sent = uplink.request(now.instant, conn, id, request, worker);
             if is_live && !is_sent {
                 count_unsent(&mut self.stats.failover, now, conn, worker);
             }
@@ -431,7 +443,7 @@ impl Gateway {
         if self.leader.serves(conn) {
             self.leader.disconnect(now, conn, &mut self.resumption.intercept(worker));
         } else if let Some(uplink) = &mut self.uplink {
-            uplink.disconnect(conn);
+            uplink.disconnect(conn, &mut self.resumption.intercept(worker));
         }
     }
 
@@ -547,6 +559,10 @@ impl Gateway {
         }
 
         self.leader.update_flow(now, &mut self.resumption.intercept(worker));
+        self.leader.poll_objects(now);
+        if let Some(uplink) = &mut self.uplink {
+            uplink.poll_uploads(now.instant, &mut self.resumption.intercept(worker));
+        }
         self.continue_failover(now, worker);
         self.continue_handover();
         self.poll_shard_conns(now);
@@ -590,7 +606,7 @@ impl Gateway {
     pub fn shard_conn_deadline(&self) -> Option<Instant> {
         let downlinks =
             self.leader.shard_conns().values().map(|shard_conn| shard_conn.transport.deadline());
-        let uplink = self.uplink.as_ref().map(|uplink| uplink.transport.deadline());
+        let uplink = self.uplink.as_ref().map(Uplink::deadline);
         // A shard connection can end after the poll, and its connections then need a round.
         let round = if self.leader.gate().needs_round() { self.polled_at } else { None };
         let others = [uplink, round, self.resumption.deadline(self.is_available())];

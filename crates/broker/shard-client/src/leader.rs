@@ -1,5 +1,6 @@
 //! One worker's part of a leader: the brokers, and the connections of any node that they serve.
 
+mod objects;
 mod remote;
 mod served;
 
@@ -14,6 +15,7 @@ use crate::downlink::Downlink;
 use crate::frame::FromLeader;
 use crate::gate::QuorumGate;
 use crate::transport::ShardConnectionId;
+use crate::uploads::UploadAccess;
 use crate::worker::{Output, WorkerSink};
 
 /// The output in the gate above which the worker reads no more requests.
@@ -28,12 +30,14 @@ pub(crate) struct Leader {
     dispatcher: SlotDispatcher,
     connections: Connections,
     remote_count: usize,
+    /// Present if the node has an object tier.
+    pub(crate) uploads: Option<UploadAccess>,
 }
 
 impl Leader {
     pub(crate) fn new(worker_index: u16, dispatcher: SlotDispatcher) -> Self {
         let connections = Connections { worker_index, ..Connections::default() };
-        Self { dispatcher, connections, remote_count: 0 }
+        Self { dispatcher, connections, remote_count: 0, uploads: None }
     }
 
     pub(crate) fn epoch(&self) -> Option<u64> {
@@ -299,6 +303,12 @@ impl Leader {
             self.update_tenant(conn);
             self.update_pause(now, conn, worker);
         }
+    }
+
+    /// Continues the downloads of the objects that other nodes have uploaded.
+    #[inline]
+    pub(crate) fn poll_objects(&mut self, now: Now) {
+        objects::poll(now.instant, &mut self.connections);
     }
 
     /// Returns `true` if [`Leader::update_flow`] has work to do.

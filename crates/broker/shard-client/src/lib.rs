@@ -23,6 +23,7 @@
 //! | `resume` | The state with which connections survive the loss of their leader (ADR 88) |
 //! | `leader` | The connections that the local brokers serve, and the scheduling of remote requests |
 //! | `uplink`, `downlink` | The end of a shard connection on the broker node, and on the leader |
+//! | `uploads` | The batches of bucket streams that reach their leader through the object store (ADR 178) |
 //! | `peers` | The peer connections between workers that carry direct routes (ADR 95) |
 //! | `gate` | Output that waits until a quorum has confirmed the leader |
 //! | `messages` | The table through which a message crosses a shard connection once |
@@ -52,6 +53,7 @@ mod split;
 mod tests;
 mod transport;
 mod uplink;
+mod uploads;
 mod worker;
 
 pub use client::{Client, ConnectionDetails};
@@ -63,4 +65,6 @@ pub use gateway::{Gateway, GatewayStats, HandoverAction};
 pub use resume::FailoverStats;
 pub use router::{PostWakeup, ReplicaWakeup, ShardRouter, ShardRouterStats, copy_subscription};
 pub use transport::{ClosedShardConnection, ShardConnectionId};
+pub use uploads::store::{UploadCallback, UploadOptions, UploadRoute, UploadStore, WakeWorker};
+pub use uploads::{NodeUploads, UploadAccess};
 pub use worker::{Activity, Output, WorkerSink};

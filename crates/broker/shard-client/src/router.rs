@@ -58,6 +58,7 @@ use crate::gateway::{Gateway, GatewayStats};
 use crate::placements::Placements;
 use crate::push_subjects::SubscriptionIndex;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
+use crate::uploads::UploadAccess;
 use crate::worker::{Output, WorkerSink};
 
 /// The memory of all waiting requests above which the worker reads no more clients.
@@ -218,6 +219,12 @@ impl ShardRouter {
     pub fn with_election_timeout(mut self, timeout: Duration) -> Self {
         self.paths.iter_mut().for_each(|path| path.gateway.set_election_timeout(timeout));
         self
+    }
+
+    /// Lets the batches of bucket streams pass through the object store, between this node and the
+    /// others (ADR 178). Without this call, all batches cross the shard connections.
+    pub fn enable_uploads(&mut self, access: &UploadAccess) {
+        self.paths.iter_mut().for_each(|path| path.gateway.enable_uploads(access));
     }
 
     /// See [`Gateway::set_stalled`].

@@ -4,6 +4,7 @@ mod carried;
 mod compression;
 mod failover;
 mod queues;
+mod uploads;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};

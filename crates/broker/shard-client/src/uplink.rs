@@ -6,6 +6,7 @@
 //! shard connection, the worker stops reading its clients. The shard connection itself is always
 //! read.
 
+pub(crate) mod producers;
 pub(crate) mod tenant_credit;
 
 use std::borrow::Cow;
@@ -14,10 +15,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker::TenantId;
-use broker_api::{ConnId, Message, Notice, Request, RequestId, log_client};
+use broker_api::{AckLevel, ConnId, Message, Notice, Reply, Request, RequestId, log_client};
 use hashbrown::HashMap;
 use model::budget::{MemoryAccount, MemoryBudget, slot_bytes};
 
+use self::producers::{Action, Producers, grants_uploads};
 use self::tenant_credit::TenantCredit;
 use crate::client::Client;
 use crate::compression::is_compressible_request;
@@ -30,6 +32,7 @@ use crate::framing::{FrameReader, Target, decode, write_frame};
 use crate::messages::{ReceivedMessages, mark_publisher_as_remote};
 use crate::resume::is_unacknowledged;
 use crate::transport::{ClosedShardConnection, FrameTransport, ShardConnectionId};
+use crate::uploads::UploadAccess;
 use crate::worker::WorkerSink;
 
 /// The number of election timeouts of silence after which a broker node ends its shard connection.
@@ -53,6 +56,23 @@ pub(crate) struct Uplink {
     /// The last step of a handover that the leader has started, and the last one that was confirmed.
     pub(crate) handover: Option<HandoverStep>,
     confirmed_step: Option<HandoverStep>,
+    /// The epoch of the leader, once that has accepted the shard connection.
+    epoch: u64,
+    /// Present if the node has an object tier.
+    pub(crate) uploads: Option<UploadAccess>,
+    /// Present once the leader has granted uploads to a connection.
+    producers: Option<Box<Producers>>,
+}
+
+/// The result of writing the frame of a request.
+#[derive(Clone, Copy, Debug)]
+enum Written {
+    Sent,
+    /// It was sent, and has used up the credit of its connection.
+    Suspended,
+    /// Its connection is unknown or has failed.
+    Dropped,
+    TooLarge,
 }
 
 /// A client connection on the shard connection.
@@ -63,13 +83,15 @@ struct UplinkConnection {
     tenant: TenantId,
     /// The connection is suspended until its tenant has credit again.
     awaits_tenant_credit: bool,
+    /// The connection is suspended until fewer requests wait for uploads.
+    awaits_uploads: bool,
     /// A frame of the connection was lost, so its later requests must not be executed.
     has_failed: bool,
 }
 
 impl UplinkConnection {
     fn is_suspended(&self) -> bool {
-        self.spent_credit >= CONNECTION_WINDOW || self.awaits_tenant_credit
+        self.spent_credit >= CONNECTION_WINDOW || self.awaits_tenant_credit || self.awaits_uploads
     }
 }
 
@@ -81,6 +103,7 @@ impl Uplink {
         election_timeout: Duration,
         worker_index: u16,
         budget: Arc<MemoryBudget>,
+        uploads: Option<UploadAccess>,
     ) -> Self {
         let mut transport =
             FrameTransport::new(id, leader, now, election_timeout * SILENT_TIMEOUTS);
@@ -97,6 +120,9 @@ impl Uplink {
             accounts: BTreeMap::new(),
             handover: None,
             confirmed_step: None,
+            epoch: 0,
+            uploads,
+            producers: None,
         }
     }
 
@@ -108,33 +134,65 @@ impl Uplink {
 
     /// Queues a request, and suspends its connection if that uses up its credit. Returns `false` if
     /// the request is dropped: it is too large, or its connection has failed or had another leader.
+    #[inline]
     pub(crate) fn request(
         &mut self,
+        now: Instant,
         conn: ConnId,
         id: Option<RequestId>,
         request: Request,
         worker: &mut dyn WorkerSink,
     ) -> bool {
+        if let Some(producers) = &mut self.producers
+            && producers.contains(conn)
+            && let Some(connection) = self.connections.get(&conn).filter(|it| !it.has_failed)
+        {
+            producers.submit(now, conn, connection.tenant, id, request);
+            self.act_for_producers(worker);
+            return true;
+        }
+        self.send_request(conn, &ToLeader::Request(id, request), worker)
+    }
+
+    /// Writes the frame of a request, and tells the worker if that suspends or fails its connection.
+    #[inline]
+    fn send_request(
+        &mut self,
+        conn: ConnId,
+        frame: &ToLeader,
+        worker: &mut dyn WorkerSink,
+    ) -> bool {
+        let written = self.write_request(conn, frame);
+        match written {
+            Written::Sent | Written::Dropped => {}
+            Written::Suspended => worker.suspend_requests(conn, true),
+            Written::TooLarge => {
+                self.fail(conn, &"a request exceeds the size limit of a frame", worker);
+            }
+        }
+        matches!(written, Written::Sent | Written::Suspended)
+    }
+
+    /// Writes the frame of a request, and spends its credit.
+    fn write_request(&mut self, conn: ConnId, frame: &ToLeader) -> Written {
         let Some(connection) =
             self.connections.get_mut(&conn).filter(|connection| !connection.has_failed)
         else {
-            return false;
+            return Written::Dropped;
         };
 
+        let start = self.transport.buffer.len();
+        let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), frame) else {
+            return Written::TooLarge;
+        };
         // A live message is one whose sender waits for no acknowledgement. No node repeats it, so
         // the transport counts it to report its loss if the shard connection ends.
-        let is_live = is_unacknowledged(&request);
-        let is_compressible = is_compressible_request(&request);
-        let start = self.transport.buffer.len();
-        let frame = ToLeader::Request(id, request);
-        let Ok(bytes) = write_frame(&mut self.transport.buffer, Target::of(conn), &frame) else {
-            self.fail(conn, &"a request exceeds the size limit of a frame", worker);
-            return false;
-        };
+        let is_live = matches!(frame, ToLeader::Request(_, request) if is_unacknowledged(request))
+            || matches!(frame, ToLeader::Staged(append) if append.ack_level() == AckLevel::Routed);
         if is_live {
             self.transport.count_live();
         }
-        if is_compressible {
+        if matches!(frame, ToLeader::Request(_, request) if is_compressible_request(request)) {
             self.transport.mark_compressible(start);
         }
 
@@ -149,10 +207,66 @@ impl Uplink {
             connection.awaits_tenant_credit =
                 self.tenant_credit.must_suspend(connection.tenant, conn, self.spent_credit);
         }
-        if !was_suspended && connection.is_suspended() {
-            worker.suspend_requests(conn, true);
+        if !was_suspended && connection.is_suspended() { Written::Suspended } else { Written::Sent }
+    }
+
+    /// Sends the frames that the producers have ready, and suspends or resumes their connections.
+    #[inline(never)]
+    fn act_for_producers(&mut self, worker: &mut dyn WorkerSink) {
+        while let Some(action) = self.producers.as_deref_mut().and_then(Producers::next_action) {
+            self.act(action, worker);
         }
-        true
+    }
+
+    fn act(&mut self, action: Action, worker: &mut dyn WorkerSink) {
+        match action {
+            Action::Request(conn, frame) => {
+                self.send_request(conn, &frame, worker);
+            }
+            Action::Object(request) => {
+                self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Object(request));
+            }
+            Action::Suspend(conn, awaits_uploads) => {
+                let Some(connection) = self.connections.get_mut(&conn) else { return };
+                let was_suspended = connection.is_suspended();
+                connection.awaits_uploads = awaits_uploads;
+                if connection.is_suspended() != was_suspended {
+                    worker.suspend_requests(conn, !was_suspended);
+                }
+            }
+        }
+    }
+
+    /// Lets a reply grant or revoke the uploads of its connection.
+    #[inline]
+    fn observe_reply(&mut self, conn: ConnId, id: RequestId, reply: &Reply) {
+        if self.producers.is_none()
+            && grants_uploads(reply)
+            && self.handover.is_none()
+            && let Some(access) = &self.uploads
+        {
+            let leader = (self.transport.id.shard(), self.transport.peer.clone(), self.epoch);
+            self.producers = Some(Box::new(Producers::new(access.clone(), leader)));
+        }
+        if let Some(producers) = &mut self.producers {
+            producers.on_reply(conn, id, reply);
+        }
+    }
+
+    /// Continues the uploads, and sends the requests whose wait for them has ended.
+    #[inline]
+    pub(crate) fn poll_uploads(&mut self, now: Instant, worker: &mut dyn WorkerSink) {
+        if let Some(producers) = &mut self.producers {
+            producers.poll(now);
+            self.act_for_producers(worker);
+        }
+    }
+
+    /// Returns the time at which the gateway must be polled.
+    pub(crate) fn deadline(&self) -> Instant {
+        let of_transport = self.transport.deadline();
+        let of_uploads = self.producers.as_deref().and_then(Producers::deadline);
+        of_uploads.map_or(of_transport, |at| at.min(of_transport))
     }
 
     pub(crate) fn set_paused(&mut self, conn: ConnId, paused: bool) {
@@ -161,7 +275,21 @@ impl Uplink {
         }
     }
 
-    pub(crate) fn disconnect(&mut self, conn: ConnId) {
+    /// Removes a connection. Its requests that wait for uploads are sent first, with their bytes.
+    pub(crate) fn disconnect(&mut self, conn: ConnId, worker: &mut dyn WorkerSink) {
+        if let Some(producers) = &mut self.producers {
+            producers.remove(conn);
+        }
+        while let Some(action) = self.producers.as_deref_mut().and_then(Producers::next_action) {
+            match action {
+                // The worker must not suspend this connection, because no credit would resume it.
+                Action::Request(conn, frame) => {
+                    self.write_request(conn, &frame);
+                }
+                other @ (Action::Object(_) | Action::Suspend(..)) => self.act(other, worker),
+            }
+        }
+
         if let Some(connection) = self.connections.remove(&conn) {
             self.tenant_credit.release(connection.tenant, connection.spent_credit);
             self.transport.send(Target::of(conn), &ToLeader::Disconnect);
@@ -192,7 +320,7 @@ impl Uplink {
     ) -> Result<(), ShardConnectionError> {
         while let Some((target, body)) = self.transport.read(now, &mut input)? {
             match target {
-                Target::SHARD_CONNECTION => self.on_shard_conn_frame(decode(body)?, worker)?,
+                Target::SHARD_CONNECTION => self.on_shard_conn_frame(now, decode(body)?, worker)?,
                 Target::MESSAGE => {
                     let bytes = body.len();
                     // Store the message for the deliveries that refer to it by number. Store `None`
@@ -220,11 +348,15 @@ impl Uplink {
     /// Handles a frame that names no client connection.
     fn on_shard_conn_frame(
         &mut self,
+        now: Instant,
         frame: FromLeader,
         worker: &mut dyn WorkerSink,
     ) -> Result<(), ShardConnectionError> {
         match frame {
-            FromLeader::Welcome { epoch: _ } => self.transport.is_open = true,
+            FromLeader::Welcome { epoch } => {
+                self.transport.is_open = true;
+                self.epoch = epoch;
+            }
             FromLeader::KeepAlive => {
                 // Use this periodic frame to drop the tenants' memory accounts that are not needed.
                 self.accounts.retain(|_, account| {
@@ -243,7 +375,16 @@ impl Uplink {
             }
             FromLeader::Handover(step) => {
                 if self.handover.replace(step).is_none() {
+                    // The leader expects all earlier requests ahead of the answer.
+                    self.producers.iter_mut().for_each(|producers| producers.stop());
+                    self.act_for_producers(worker);
                     self.transport.send(Target::SHARD_CONNECTION, &ToLeader::Holding);
+                }
+            }
+            FromLeader::Object(reply) => {
+                if let Some(producers) = &mut self.producers {
+                    producers.on_object_reply(now, reply);
+                    self.act_for_producers(worker);
                 }
             }
             FromLeader::Forget(count) => self.messages.forget(count)?,
@@ -308,7 +449,10 @@ impl Uplink {
         };
 
         match frame {
-            FromLeader::Reply(id, reply) => worker.reply(conn, id, reply),
+            FromLeader::Reply(id, reply) => {
+                self.observe_reply(conn, id, &reply);
+                worker.reply(conn, id, reply);
+            }
             FromLeader::Notice(notice) => worker.notice(conn, notice),
             FromLeader::Delivery(mut delivery) => {
                 if let Some(message) = Arc::get_mut(&mut delivery.message) {
@@ -346,6 +490,7 @@ impl Uplink {
             | FromLeader::Deliveries(_)
             | FromLeader::Forget(_)
             | FromLeader::Handover(_)
+            | FromLeader::Object(_)
             | FromLeader::Describe(..) => {
                 return Err(ShardConnectionError::Violation(
                     "a frame of the shard connection names a client connection",
@@ -382,11 +527,19 @@ impl Uplink {
         self.transport.memory()
             + self.messages.memory()
             + self.bulk.memory()
+            + self.producers.as_deref().map_or(0, Producers::memory)
             + self.connections.len() * slot_bytes::<(ConnId, UplinkConnection)>()
     }
 
     /// Ends the shard connection, and returns the client connections on it.
-    pub(crate) fn close(self, error: ShardConnectionError) -> (ClosedShardConnection, Vec<ConnId>) {
+    pub(crate) fn close(
+        mut self,
+        error: ShardConnectionError,
+    ) -> (ClosedShardConnection, Vec<ConnId>) {
+        for _ in 0..self.producers.as_deref().map_or(0, Producers::unacknowledged) {
+            self.transport.count_live();
+        }
+
         let mut conns: Vec<_> = self.connections.into_keys().collect();
         conns.sort_unstable();
         (self.transport.into_closed(error, conns.len()), conns)

@@ -11,6 +11,7 @@
 //!  shards    the shard connections and the open kernels of each shard
 //!  disaster_recovery
 //!            serves a standby cluster, or runs a node of one
+//!  uploads   lets the I/O workers upload the batches of bucket streams
 //!  view      converts the view of the cluster for sessions and for the admin API
 //! ```
 
@@ -22,4 +23,5 @@ pub mod problems;
 pub mod settings;
 pub mod shard_connections;
 pub mod shards;
+pub mod uploads;
 pub mod view;

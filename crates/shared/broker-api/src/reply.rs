@@ -238,6 +238,9 @@ pub struct Appended {
     pub duplicate: bool,
     /// The timestamp of the records, if the broker has set it.
     pub append_time_ms: Option<i64>,
+    /// `true` if the answering shard has stored the batch in a bucket stream. The connection's node may
+    /// then upload its further batches for that stream (ADR 178).
+    pub may_upload: bool,
 }
 
 /// The result of reading one partition.

@@ -77,6 +77,8 @@ impl HostedAppend {
                 log_start,
                 duplicate: appended.duplicate,
                 append_time_ms: self.append_time_ms,
+                // The batch has come through the home, which cannot use the objects of this shard.
+                may_upload: false,
             }),
             Ok(None) => Reply::Error(RequestError::UnknownOutcome),
             Err(error) => Reply::Error(crate::context::tables::write_error(error)),

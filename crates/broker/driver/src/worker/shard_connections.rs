@@ -382,6 +382,9 @@ impl<R: BrokerApi> Worker<R> {
             ShardConnectionCommand::ReplicaWakeup(wakeup) => {
                 router.on_replica_wakeup(self.now, wakeup, &mut self.table);
             }
+            ShardConnectionCommand::EnableUploads(access) => router.enable_uploads(&access),
+            // The poll at the end of this iteration finds the result.
+            ShardConnectionCommand::UploadWakeup => {}
             ShardConnectionCommand::Leader(leader) => router.set_leader(shard, &leader),
             ShardConnectionCommand::ExtendWait => router.extend_wait(self.now, shard),
             ShardConnectionCommand::Epoch(epoch) => {

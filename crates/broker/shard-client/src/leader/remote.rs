@@ -23,6 +23,7 @@ use broker_api::{
 use model::budget::PressureLevel;
 
 use super::Leader;
+use super::objects::{self, ObjectServer};
 use super::served::{LeaderSink, RemoteConnection, TURN_UNITS};
 use crate::client::Client;
 use crate::error::ShardConnectionError;
@@ -52,7 +53,7 @@ impl Leader {
             && let Some((target, body)) = shard_conn.transport.read(now.instant, &mut input)?
         {
             if target == Target::SHARD_CONNECTION {
-                self.on_shard_conn_frame(id, decode(body)?, worker)?;
+                self.on_shard_conn_frame(now, id, decode(body)?, worker)?;
             } else if shard_conn.transport.is_open {
                 self.on_connection_frame(now, id, target, body, worker)?;
             } else {
@@ -67,6 +68,7 @@ impl Leader {
     /// Handles a frame that concerns the whole shard connection.
     fn on_shard_conn_frame(
         &mut self,
+        now: Now,
         id: ShardConnectionId,
         frame: ToLeader,
         worker: &mut dyn WorkerSink,
@@ -98,8 +100,18 @@ impl Leader {
                 let described = described.into_iter().filter_map(by_id).collect();
                 worker.on_described(query, &shard_conn.transport.peer, described);
             }
+            ToLeader::Object(request) => {
+                let server = match (&self.uploads, self.dispatcher.get(), self.connections.epoch) {
+                    (Some(access), Some(tenants), Some(epoch)) if shard_conn.transport.is_open => {
+                        Some(ObjectServer { access, tenants, epoch })
+                    }
+                    _ => None,
+                };
+                objects::on_request(now.instant, server, shard_conn, request);
+            }
             ToLeader::Connect(_)
             | ToLeader::Request(..)
+            | ToLeader::Staged(_)
             | ToLeader::Pause(_)
             | ToLeader::Disconnect => {
                 return Err(ShardConnectionError::Violation("a frame has no connection"));
@@ -126,7 +138,11 @@ impl Leader {
         // Each request costs its sender credit, which is returned after the request is executed or
         // dropped. Count an undecodable frame as a request.
         let cost = request_cost(body.len());
-        let frame = decode(body);
+        let mut frame = decode(body);
+        if let Ok(ToLeader::Staged(append)) = frame {
+            frame =
+                Ok(objects::restore_append(&mut connections.slots, shard_conn, target, append)?);
+        }
         if matches!(frame, Ok(ToLeader::Request(..)) | Err(_)) {
             shard_conn.spent_credit += cost;
             if shard_conn.spent_credit > SPENT_CREDIT_MAX {

@@ -55,6 +55,8 @@ pub(super) struct RemoteConnection {
     /// The requests that wait for their turn, and the cost of each.
     pub(super) requests: RequestQueue,
     pub(super) costs: VecDeque<usize>,
+    /// The number of requests that have left that queue.
+    pub(super) taken_requests: u64,
     /// The cost of the waiting requests that still counts against the shard connection.
     pub(super) shard_conn_cost: usize,
     /// The cost of the executed requests for which the connection has not got its credit back.
@@ -83,6 +85,7 @@ impl RemoteConnection {
             target,
             requests: VecDeque::new(),
             costs: VecDeque::new(),
+            taken_requests: 0,
             shard_conn_cost: 0,
             credit_to_return: 0,
             is_ready: false,
@@ -392,6 +395,7 @@ impl Connections {
         debug_assert!(remote.costs.len() >= remote.requests.len(), "each request has a cost");
         let count = remote.costs.len() - remote.requests.len();
         let cost: usize = remote.costs.drain(..count).sum();
+        remote.taken_requests += count as u64;
 
         // The shard connection can have got its credit earlier, while this connection was blocked.
         let shard_conn_cost = cost.min(remote.shard_conn_cost);

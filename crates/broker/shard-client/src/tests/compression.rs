@@ -35,13 +35,13 @@ fn login(token: &str) -> Request {
 
 /// Returns an uplink with these requests in its output, at the end of an iteration.
 fn send(id: ShardConnectionId, compresses: bool, requests: Vec<Request>) -> FrameTransport {
-    let mut uplink = Uplink::new(id, "leader", Instant::now(), TIMEOUT, 0, Arc::default());
+    let mut uplink = Uplink::new(id, "leader", Instant::now(), TIMEOUT, 0, Arc::default(), None);
     if compresses {
         uplink.transport.enable_compression();
     }
     uplink.connect(CONN, Client::new(([10, 0, 0, 1], 5).into(), 1));
     for request in requests {
-        assert!(uplink.request(CONN, None, request, &mut Worker::default()));
+        assert!(uplink.request(Instant::now(), CONN, None, request, &mut Worker::default()));
     }
     uplink.transport.compress_output();
     uplink.transport

@@ -4,6 +4,7 @@ use std::fmt;
 
 use broker::Fallback;
 use cluster::ClusterState;
+use driver::UploadRoute;
 
 use super::encoder::MetricsEncoder;
 use crate::ClusterFront;
@@ -47,6 +48,7 @@ pub(super) fn encode(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt:
     encode_cross_zone_bytes(out, front)?;
     encode_direct_routes(out, front)?;
     encode_replica_reads(out, front)?;
+    encode_uploads(out, front)?;
     super::shards::encode(out, front, &view)
 }
 
@@ -136,6 +138,19 @@ fn encode_replica_reads(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> f
     let mut family = out.counters("cluster_replica_read_fallbacks_total", help)?;
     for reason in Fallback::ALL {
         family.sample(&[("reason", reason.label())], replicas.fallbacks(reason))?;
+    }
+    Ok(())
+}
+
+/// Emits the counter of the batches that this node uploads for its Kafka producers.
+fn encode_uploads(out: &mut MetricsEncoder<'_>, front: &ClusterFront) -> fmt::Result {
+    let uploads = front.shards.uploads.get();
+    let help = "Bytes of Kafka batches for bucket streams whose leader is on another node. This node \
+                has uploaded them, or has sent them directly for a reason.";
+    let mut family = out.counters("cluster_upload_bytes_total", help)?;
+    for route in UploadRoute::ALL {
+        let bytes = uploads.map_or(0, |uploads| uploads.routed_bytes(route));
+        family.sample(&[("route", route.label())], bytes)?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use admin_api::{Cause, ObjectRef};
 use broker::{LocalReplicas, Tenants};
 use cluster::{ClusterView, ShardLoad};
-use driver::ShardConnections;
+use driver::{NodeUploads, ShardConnections};
 use storage::Engine;
 
 use crate::registry::object_storage::{self, ObjectStorage};
@@ -24,6 +24,8 @@ pub struct Shards {
     kernels: RwLock<BTreeMap<u16, Arc<Tenants>>>,
     /// The replicas from which clients in this node's zone read.
     pub replicas: Arc<LocalReplicas>,
+    /// Set if the node has an object tier.
+    pub uploads: OnceLock<Arc<NodeUploads>>,
     /// Set if the cluster has a standby cluster.
     pub primary: OnceLock<Arc<standby::Primary>>,
     /// The object tiers of the shards, and the store of their backups.
@@ -55,6 +57,7 @@ impl Shards {
             shard_conns: RwLock::default(),
             engines: RwLock::default(),
             kernels: RwLock::default(),
+            uploads: OnceLock::new(),
             primary: OnceLock::new(),
             stores,
         }

@@ -43,7 +43,7 @@ use node::cluster::disaster_recovery::{RunningPrimary, is_standby};
 use node::cluster::load::LoadSampler;
 use node::cluster::messages::Announcement;
 use node::cluster::view::{self, WEBSOCKET_SUFFIX};
-use node::cluster::{problems, shard_connections};
+use node::cluster::{problems, shard_connections, uploads};
 use node::monitor::{LocalStorage, Source};
 use node::net::bind;
 use node::os::{VERSION, systemd};
@@ -188,7 +188,7 @@ fn serve(
     connect_to_nodes(server, &node, &meta_shard_conns);
 
     let front = ClusterFront::new(node.clone(), meta_shard_conns, services, &secrets, is_broker);
-    front.shard_conns.enable_replica_reads(&front.shards.replicas);
+    keep_bytes_in_zones(server, &front);
     shard_connections::accept(&node, front.shards.clone());
     backup::accept(&node, front.shards.clone());
     if let Some(primary_role) = primary_role {
@@ -259,6 +259,14 @@ fn connect_to_nodes(
         let direct_routes =
             shard_connections::serve_direct_routes(node.clone(), meta_shard_conns.clone());
         server.runtime.spawn(direct_routes);
+    }
+}
+
+/// Lets the workers read the replicas on this node, and upload the batches of bucket streams.
+fn keep_bytes_in_zones(server: &Server<'_>, front: &ClusterFront) {
+    front.shard_conns.enable_replica_reads(&front.shards.replicas);
+    if let Some(uploads) = uploads::open(&server.state.object_storage, &server.runtime) {
+        front.shard_conns.enable_uploads(front.shards.uploads.get_or_init(|| uploads));
     }
 }
 

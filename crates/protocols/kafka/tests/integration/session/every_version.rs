@@ -88,6 +88,7 @@ fn broker(request: &Request, seed: u64) -> Reply {
             log_start: 3,
             duplicate: false,
             append_time_ms: None,
+            may_upload: false,
         }),
         Request::Read(ReadRequest::Batches(read)) => {
             Reply::Read(read.items.iter().map(|item| read_outcome(item, &mut sampler)).collect())

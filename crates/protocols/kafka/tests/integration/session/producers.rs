@@ -63,8 +63,13 @@ impl Producer {
     fn answer(&mut self, sequence: i32, result: Result<(), RequestError>) {
         let at = self.submitted().iter().position(|submitted| *submitted == sequence).unwrap();
         let (id, _) = self.client.requests.remove(at);
-        let stored =
-            Appended { base_offset: 0, log_start: 0, duplicate: false, append_time_ms: None };
+        let stored = Appended {
+            base_offset: 0,
+            log_start: 0,
+            duplicate: false,
+            append_time_ms: None,
+            may_upload: false,
+        };
         let reply = result.map_or_else(Reply::Error, |()| Reply::Appended(stored));
         self.client.reply(id.unwrap(), reply).unwrap();
     }

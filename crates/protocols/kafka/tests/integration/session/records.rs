@@ -42,7 +42,13 @@ fn error(response: AnyResponse) -> i16 {
 #[test]
 fn produce_appends_the_batch_unchanged_and_returns_its_offset() {
     let sent = batch(1, 5000);
-    let reply = Appended { base_offset: 42, log_start: 7, duplicate: false, append_time_ms: None };
+    let reply = Appended {
+        base_offset: 42,
+        log_start: 7,
+        duplicate: false,
+        append_time_ms: None,
+        may_upload: false,
+    };
     let (submitted, response) = TestClient::new().exchange(
         produce(-1, std::slice::from_ref(&sent)),
         9,
@@ -89,6 +95,7 @@ fn produce_returns_partitions_in_request_order() {
             log_start: 0,
             duplicate: false,
             append_time_ms: None,
+            may_upload: false,
         })
     };
     client.reply(last.unwrap(), appended(2)).unwrap();
@@ -107,8 +114,13 @@ fn produce_with_acks_0_has_no_response() {
         panic!()
     };
     assert_eq!(append.ack_level, AckLevel::Routed);
-    let appended =
-        Appended { base_offset: 0, log_start: 0, duplicate: false, append_time_ms: None };
+    let appended = Appended {
+        base_offset: 0,
+        log_start: 0,
+        duplicate: false,
+        append_time_ms: None,
+        may_upload: false,
+    };
     client.reply(token, Reply::Appended(appended)).unwrap();
     assert!(client.received.is_empty());
 }

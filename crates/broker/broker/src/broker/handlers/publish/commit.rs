@@ -241,7 +241,9 @@ impl TenantHandle {
             Ok(header) if header.log_append_time() => Some(header.max_timestamp_ms),
             Ok(_) | Err(_) => None,
         };
-        let appended = Appended { base_offset: base, log_start, duplicate, append_time_ms };
+        let may_upload = cx.shared.bucket_streams.has_log(&*cx.shared.engine, pending.log);
+        let appended =
+            Appended { base_offset: base, log_start, duplicate, append_time_ms, may_upload };
         cx.reply(pending.reply_to, Reply::Appended(appended));
 
         if duplicate {
