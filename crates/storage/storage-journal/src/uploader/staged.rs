@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use storage::batch::Placeholder;
+use storage::state::Extent;
 use storage::{LogId, Offset, Op, ranges};
 
 use super::object::read_stored;
@@ -86,6 +87,30 @@ impl<'a> UploadedEnds<'a> {
     }
 }
 
+/// Returns `false` if the live offsets in a range have no batch. A new cursor also pins the offsets of
+/// records that were freed before it, and no pack will ever have those.
+fn may_store_live_batch(read_state: &ReadState, log: LogId, mut offsets: Range<Offset>) -> bool {
+    let state = read_state.state();
+    if state.visible_in(log, offsets.clone()) > 0
+        || state.extents(log).iter().any(Extent::is_missing)
+    {
+        return true;
+    }
+    drop(state);
+
+    loop {
+        // A pass reports the error.
+        let Ok(read) = read_stored(read_state, log, &mut offsets) else { return true };
+        let Some(batches) = read else { return false };
+        offsets.start = batches.last().map_or(offsets.end, |batch| batch.last + 1);
+
+        let state = read_state.state();
+        if batches.iter().any(|batch| state.needs_repair(log, &(batch.base..batch.last + 1))) {
+            return true;
+        }
+    }
+}
+
 impl Uploader {
     /// Gives the stager ids for its objects, if it needs some.
     pub(super) fn reserve_staged_ids(&mut self, epoch: TierEpoch) -> Result<(), UploadError> {
@@ -152,11 +177,17 @@ impl Uploader {
                 // No placeholder was committed, but even a failed upload can have taken effect.
                 None => ObjectRow { id, source: ObjectSource::Staging, ..ObjectRow::default() },
             };
+            // Another leader can have released the object as an orphan, whose source is unknown.
             assert!(
-                row.source == ObjectSource::Staging,
+                row.source == ObjectSource::Staging || row.delete_at_ms.is_some(),
                 "a pack never gets the id of a staged object"
             );
-            if row.extents.iter().any(|(log, last)| uploaded.unpacked(*log, *last).is_some()) {
+            let has_had_pass = self.pending.is_empty() && self.passes.attempted.contains(&id);
+            let is_needed = |&(log, last): &(LogId, Offset)| {
+                let Some(offsets) = uploaded.unpacked(log, last) else { return false };
+                !has_had_pass || may_store_live_batch(&self.read_state, log, offsets)
+            };
+            if row.extents.iter().any(is_needed) {
                 blocked_logs
                     .extend(self.tier.lost().records_in(id).into_iter().map(|(log, _)| log));
                 continue;
