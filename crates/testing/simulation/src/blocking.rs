@@ -22,6 +22,7 @@ use storage::{
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 
+use crate::bucket::UploaderId;
 use crate::clock::Reading;
 use crate::staging::planted::{self, KeptLease};
 use crate::tier::as_journal;
@@ -122,6 +123,7 @@ pub(crate) struct TurnTakingEngine {
     appends: Option<UnboundedSender<LogId>>,
     kept_lease: KeptLease,
     process: Process,
+    shard: ShardId,
     world: World,
     /// `true` on the home of the clients' tenant.
     is_home: bool,
@@ -145,6 +147,7 @@ impl TurnTakingEngine {
             appends: process.replica(shard, |replica| replica.appends.clone()),
             kept_lease: KeptLease::default(),
             process: process.clone(),
+            shard,
             is_home: shard == world.tenant_home.unwrap_or(ShardId::DEFAULT_HOME),
             world,
         }
@@ -250,6 +253,12 @@ impl Engine for TurnTakingEngine {
         if is_hidden { Vec::new() } else { self.inner.scan(table, from, limit) }
     }
 
+    fn lease_objects(&self) -> Option<storage::ObjectLease> {
+        let lease = self.inner.lease_objects()?;
+        self.world.bucket.as_ref()?.note_lease(&lease, UploaderId::of(&self.process, self.shard));
+        Some(lease)
+    }
+
     fn get(&self, table: Table, key: &[u8]) -> Option<Bytes> {
         let is_hidden = self.world.planted == Some(PlantedFault::EarlyRelease)
             && planted::is_staged_row(&*self.inner, table, key);
@@ -289,7 +298,6 @@ impl Engine for TurnTakingEngine {
         fn acked_offsets(log: LogId) -> Option<Vec<Range<Offset>>>;
         fn retention(log: LogId) -> Option<RetentionPolicy>;
         fn routed_bytes(log: LogId) -> storage::RoutedBytes;
-        fn lease_objects() -> Option<storage::ObjectLease>;
         fn download_staged(object: u64, length: u32, done: storage::DownloadCallback);
         fn cursors(from: &[u8], limit: usize) -> Vec<StoredCursor>;
         fn refs(queue: LogId, from: u64, limit: usize) -> Vec<Reference>;

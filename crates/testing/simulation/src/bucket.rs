@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use broker_api::ShardId;
 use bytes::Bytes;
 use consensus::simulation::{sleep, spawn};
-use storage::Downloads;
+use shard_client::{UploadCallback, UploadStore};
+use storage::{Downloads, ObjectLease};
 use storage_journal::objects::{ObjectCallback, ObjectError, ObjectInfo, ObjectStore, SimStore};
 use storage_journal::random::Random;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -34,6 +35,13 @@ const HANG_MAX_MS: u64 = 5_000;
 pub(crate) struct UploaderId {
     pub(crate) shard: ShardId,
     pub(crate) epoch: u64,
+}
+
+impl UploaderId {
+    /// Returns the uploader of a process. One whose kernel is closed precedes all others.
+    pub(crate) fn of(process: &Process, shard: ShardId) -> Self {
+        Self { shard, epoch: process.replica(shard, |replica| replica.epoch).unwrap_or(0) }
+    }
 }
 
 thread_local! {
@@ -86,6 +94,13 @@ struct StagedUpload {
     done: ObjectCallback<()>,
 }
 
+/// A request for which its caller does not wait.
+enum Request {
+    /// The upload of the leader of this shard, or one under a lease.
+    Put(Option<ShardId>, StagedUpload),
+    Delete(String),
+}
+
 #[derive(Debug)]
 struct State {
     condition: Condition,
@@ -98,6 +113,8 @@ struct State {
     late_uploads: BTreeSet<String>,
     /// The staged objects whose upload has begun, and that have not been deleted.
     staged: BTreeSet<String>,
+    /// The leader that has leased each name to another node.
+    leases: BTreeMap<String, UploaderId>,
     counts: BTreeMap<&'static str, u64>,
 }
 
@@ -116,6 +133,7 @@ impl Bucket {
             epochs: BTreeMap::new(),
             late_uploads: BTreeSet::new(),
             staged: BTreeSet::new(),
+            leases: BTreeMap::new(),
             counts: BTreeMap::new(),
         };
         Self { objects: SimStore::default(), state: Mutex::new(state) }
@@ -128,15 +146,42 @@ impl Bucket {
         process: &Process,
         shard: ShardId,
     ) -> Arc<dyn ObjectStore> {
-        let (staged_uploads, mut queue) = unbounded_channel();
+        Arc::new(Store { bucket: Arc::downgrade(self), shard, requests: self.serve(process) })
+    }
+
+    /// Returns the store in which a node uploads the batches of its producers (ADR 178).
+    pub(crate) fn upload_store(self: &Arc<Self>, process: &Process) -> Arc<dyn UploadStore> {
+        Arc::new(NodeStore(self.serve(process)))
+    }
+
+    /// Returns a queue whose requests start for as long as a process runs.
+    fn serve(self: &Arc<Self>, process: &Process) -> UnboundedSender<Request> {
+        let (requests, mut queue) = unbounded_channel();
         let bucket = self.clone();
         let own = process.clone();
         process.spawn(async move {
-            while let Some(upload) = queue.recv().await {
-                bucket.start_staged(&own, shard, upload);
+            while let Some(request) = queue.recv().await {
+                match request {
+                    Request::Put(shard, upload) => bucket.start_staged(&own, shard, upload),
+                    // The leader repeats a deletion that fails.
+                    Request::Delete(name) => drop(bucket.write(&name, None)),
+                }
             }
         });
-        Arc::new(Store { bucket: Arc::downgrade(self), staged_uploads })
+        requests
+    }
+
+    /// Attributes the uploads under a lease to the leader that has granted it.
+    pub(crate) fn note_lease(&self, lease: &ObjectLease, leader: UploaderId) {
+        self.state().leases.extend(lease.objects.iter().map(|(_, name)| (name.clone(), leader)));
+    }
+
+    /// Returns `true` for a leased name that has no object, and no upload in progress.
+    fn is_unused_lease(&self, name: &str) -> bool {
+        let state = self.state();
+        state.leases.contains_key(name)
+            && !state.staged.contains(name)
+            && !state.late_uploads.contains(name)
     }
 
     /// Returns the names of the staged objects that the bucket has or is about to get.
@@ -247,7 +292,12 @@ impl Bucket {
     }
 
     /// Starts an upload that takes effect even if its process ends meanwhile.
-    fn start_staged(self: &Arc<Self>, process: &Process, shard: ShardId, upload: StagedUpload) {
+    fn start_staged(
+        self: &Arc<Self>,
+        process: &Process,
+        shard: Option<ShardId>,
+        upload: StagedUpload,
+    ) {
         let StagedUpload { name, content, done } = upload;
         let mut plan = self.plan_staged();
         if process.world.planted == Some(PlantedFault::EarlyPlaceholder) {
@@ -257,12 +307,15 @@ impl Bucket {
         self.state().staged.insert(name.clone());
 
         if let Some(delay) = plan.stored_after {
-            let epoch = process.replica(shard, |replica| replica.epoch).unwrap_or_default();
+            let leader = match shard {
+                Some(shard) => UploaderId::of(process, shard),
+                None => self.state().leases[&name],
+            };
             let bucket = self.clone();
             spawn(async move {
                 sleep(delay).await;
                 bucket.objects.set(&name, Some(content));
-                bucket.note_arrival(&name, UploaderId { shard, epoch });
+                bucket.note_arrival(&name, leader);
                 let mut state = bucket.state();
                 if !state.staged.contains(&name) {
                     state.late_uploads.insert(name);
@@ -344,7 +397,8 @@ fn unavailable() -> ObjectError {
 #[derive(Debug)]
 struct Store {
     bucket: Weak<Bucket>,
-    staged_uploads: UnboundedSender<StagedUpload>,
+    shard: ShardId,
+    requests: UnboundedSender<Request>,
 }
 
 impl Store {
@@ -360,7 +414,8 @@ impl ObjectStore for Store {
 
     fn put_cached(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
         // Only the stager calls this. The queue is closed once its process has ended.
-        let _ = self.staged_uploads.send(StagedUpload { name: name.to_owned(), content, done });
+        let upload = StagedUpload { name: name.to_owned(), content, done };
+        let _ = self.requests.send(Request::Put(Some(self.shard), upload));
     }
 
     fn get(&self, object: &ObjectInfo, range: Range<u64>, done: ObjectCallback<Bytes>) {
@@ -376,10 +431,32 @@ impl ObjectStore for Store {
     }
 
     fn delete(&self, name: &str, done: ObjectCallback<()>) {
-        done(self.bucket().write(name, None));
+        // A server deletes the many unused names of a lease in parallel, which a thread here cannot.
+        let bucket = self.bucket();
+        done(if bucket.is_unused_lease(name) { Ok(()) } else { bucket.write(name, None) });
     }
 
     fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
         self.bucket().read(done, |objects, done| objects.list(directory, done));
+    }
+}
+
+#[derive(Debug)]
+struct NodeStore(UnboundedSender<Request>);
+
+impl UploadStore for NodeStore {
+    fn key_id(&self) -> Option<u32> {
+        None
+    }
+
+    fn put(&self, name: &str, batches: Vec<Bytes>, done: UploadCallback) {
+        let done: ObjectCallback<()> =
+            Box::new(move |result| done(result.map_err(|error| error.to_string())));
+        let upload = StagedUpload { name: name.to_owned(), content: batches.concat().into(), done };
+        let _ = self.0.send(Request::Put(None, upload));
+    }
+
+    fn delete(&self, name: &str) {
+        let _ = self.0.send(Request::Delete(name.to_owned()));
     }
 }

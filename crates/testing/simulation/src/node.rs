@@ -14,7 +14,7 @@ use tokio::sync::mpsc::unbounded_channel;
 use crate::disk::SimulatedReplica;
 use crate::worker::Worker;
 use crate::world::{Process, Replica, Running, WorkerEvent, WorkerSenders, World};
-use crate::{clock, cluster_node, disk_space, kernel, observer, tasks, tier};
+use crate::{clock, cluster_node, disk_space, kernel, observer, staging, tasks, tier};
 
 /// Posts the events of one shard's brokers to the workers.
 struct ShardEvents(ShardId, WorkerSenders);
@@ -86,8 +86,11 @@ pub(crate) fn start(world: &World, node: usize) {
 
     let dispatch = async move { meta_clients.run().await };
     process.spawn(tasks::run_in(process.clone(), workers.clone(), dispatch));
+    let uploads = staging::start_node_uploads(&process);
     for (index, events) in (0..).zip(receivers) {
-        process.spawn(Worker::new(&process, index, &slots, &replicas, workers.clone()).run(events));
+        let worker =
+            Worker::new(&process, index, &slots, &replicas, uploads.clone(), workers.clone());
+        process.spawn(worker.run(events));
     }
     process.spawn(tasks::run_on_machine(process.clone(), start_cluster_node(process.clone())));
 }

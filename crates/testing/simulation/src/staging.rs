@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use broker_api::ShardId;
 use consensus::simulation::sleep;
+use shard_client::{NodeUploads, UploadOptions, UploadRoute};
 use storage::{Engine, LogId, PayloadRoute, RoutedBytes};
 use storage_journal::tier::StagingOptions;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -33,6 +34,8 @@ pub(crate) enum StreamChoice {
 pub(crate) struct BucketStreams {
     pub(crate) choice: StreamChoice,
     pub(crate) options: StagingOptions,
+    /// `true` if the node of a Kafka producer uploads its batches (ADR 178).
+    has_node_uploads: bool,
 }
 
 impl BucketStreams {
@@ -47,9 +50,9 @@ impl BucketStreams {
             quiet_bytes_per_second: if stages_nothing { 1 << 30 } else { 0 },
             batch_bytes_min: 0,
             backlog_bytes_max: world.choose(&[32, 128, 1_024]) << 10,
-            lease: world.millis(500..3_000),
+            lease: world.millis(2_000..6_000),
         };
-        Self { choice, options }
+        Self { choice, options, has_node_uploads: world.planted.is_none() && world.below(3) > 0 }
     }
 }
 
@@ -63,6 +66,34 @@ pub(crate) fn counter_of(route: PayloadRoute) -> &'static str {
         PayloadRoute::SlowStore => "bytes of bucket streams: slow store",
         PayloadRoute::Backlog => "bytes of bucket streams: backlog",
         PayloadRoute::Memory => "bytes of bucket streams: memory",
+    }
+}
+
+/// Returns the uploads of a new process for its producers, if the run has such uploads.
+pub(crate) fn start_node_uploads(process: &Process) -> Option<Arc<NodeUploads>> {
+    let world = &process.world;
+    let streams = world.bucket_streams.filter(|streams| streams.has_node_uploads)?;
+    let StagingOptions { delay, object_bytes, timeout, .. } = streams.options;
+    let options = UploadOptions {
+        delay,
+        object_bytes,
+        timeout,
+        quiet_bytes_per_second: 0,
+        batch_bytes_min: 0,
+    };
+    let uploads = Arc::new(NodeUploads::new(world.bucket.as_ref()?.upload_store(process), options));
+
+    process.spawn(count_node_uploads(world.clone(), uploads.clone()));
+    Some(uploads)
+}
+
+async fn count_node_uploads(world: World, uploads: Arc<NodeUploads>) {
+    let mut counted = 0;
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let bytes = uploads.routed_bytes(UploadRoute::Uploaded);
+        world.add("bytes that the nodes of producers have uploaded", bytes - counted);
+        counted = bytes;
     }
 }
 

@@ -16,8 +16,8 @@ use consensus::simulation::{elapsed, sleep};
 use driver::StoppingConnections;
 use leafnode::{Dialed, Leafnode};
 use shard_client::{
-    Client, Gateway, HandoverStep, Output, ShardConnectionError, ShardConnectionId, ShardRouter,
-    WorkerSink,
+    Client, Gateway, HandoverStep, NodeUploads, Output, ShardConnectionError, ShardConnectionId,
+    ShardRouter, UploadAccess, WorkerSink,
 };
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 
@@ -93,6 +93,7 @@ impl Worker {
         index: u16,
         slots: &[Arc<KernelSlot>],
         replicas: &Arc<LocalReplicas>,
+        uploads: Option<Arc<NodeUploads>>,
         workers: WorkerSenders,
     ) -> Self {
         let mut router = ShardRouter::new(index, slots[0].dispatcher(index), Arc::default());
@@ -102,6 +103,11 @@ impl Worker {
         let senders = workers.clone();
         let post = Arc::new(move |wakeup| senders.send(index, WorkerEvent::Replica(wakeup)));
         router.enable_replica_reads(replicas.clone(), post);
+        if let Some(node) = uploads {
+            let senders = workers.clone();
+            let wake = Arc::new(move || senders.send(index, WorkerEvent::ObjectProgress));
+            router.enable_uploads(&UploadAccess { node, wake });
+        }
 
         let settings = Node { name: node_name(process.node), ..kernel::settings(&process.world) };
         Self {
@@ -229,6 +235,8 @@ impl Worker {
                 self.router.on_event(now, shard, (tenant, event), sink);
             }
             WorkerEvent::Replica(wakeup) => self.router.on_replica_wakeup(now, wakeup, sink),
+            // The router looks at its objects at the end of the iteration.
+            WorkerEvent::ObjectProgress => {}
             WorkerEvent::FromLocalClients(input) => input.apply(now, &mut self.router, sink),
             WorkerEvent::Output(shard, conn, output) => {
                 self.process.world.count("outputs between workers");

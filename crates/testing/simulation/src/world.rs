@@ -190,6 +190,8 @@ pub(crate) enum WorkerEvent {
     Epoch(ShardId, Option<Leadership>),
     Confirmed(ShardId, u64, bool),
     Replica(shard_client::ReplicaWakeup),
+    /// The upload or the download of a staged object has ended.
+    ObjectProgress,
     /// Starts a step of a handover. The worker drops the sender when it has completed the step.
     Handover(ShardId, shard_client::HandoverStep, UnboundedSender<()>),
     /// Starts the shutdown. The worker drops the sender when it has told all its sessions.

@@ -35,6 +35,7 @@ const COVERAGE: &[&str] = &[
     "deleted staged objects",
     "downloads of staged objects",
     "streams whose mode has changed",
+    "bytes that the nodes of producers have uploaded",
     "lost packets",
     "waits for a full link",
     "equal digests",
