@@ -55,6 +55,11 @@ pub(crate) fn record_batches(data: &[u8]) {
     for codec in (1..=4).filter_map(Codec::from_attributes) {
         let _ = compression::decode(codec, data, decode);
     }
+    if let Some(placeholder) = batch::Placeholder::decode(data) {
+        // The rest of the input is the staged batch.
+        let staged = batch::length(data).and_then(|length| data.get(length..)).unwrap_or_default();
+        let _ = placeholder.restore(staged.to_vec());
+    }
     let mut sealed = data.to_vec();
     batch::reseal(&mut sealed);
     let sealed = Bytes::from(sealed);

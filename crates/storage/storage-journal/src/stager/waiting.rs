@@ -19,6 +19,8 @@ use crate::writer::classify::ExactConflictSet;
 
 /// The longest pause between two test uploads, in retry intervals.
 const RETRY_INTERVALS_MAX: u32 = 8;
+/// The least retry interval. Without any, tests that fail at once would never let their caller go.
+const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The number of consecutive failures from which an outage is a fault of the tier.
 const FAULT_FAILURES_MIN: u32 = 3;
 
@@ -166,7 +168,7 @@ impl WaitingWrites {
     pub(super) fn new(options: StagingOptions, retry_interval: Duration, bytes_max: usize) -> Self {
         Self {
             options,
-            retry_interval,
+            retry_interval: retry_interval.max(RETRY_INTERVAL_MIN),
             bytes_max,
             sets: VecDeque::new(),
             next_number: 0,
@@ -364,3 +366,6 @@ impl WaitingWrites {
         Some(writes)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -68,6 +68,8 @@ impl Placeholder {
             crc: fields.get_u32(),
         };
         let records = StagedRecords { batch, first_record: fields.get_u32() };
+        // The offsets of the records must not overflow.
+        header.base.checked_add(header.count.into())?;
         Some(Self {
             base: header.base,
             count: header.count,
@@ -102,7 +104,7 @@ impl Placeholder {
 
     /// Returns the offsets of the records.
     pub fn offsets(&self) -> Range<u64> {
-        self.base..self.base.saturating_add(self.count.into())
+        self.base..self.base + u64::from(self.count)
     }
 
     /// Returns the positions of the staged batch in its object.
@@ -134,7 +136,8 @@ impl Placeholder {
         // The other records were rejected, or have gone to another commit group.
         let staged = Bytes::from(staged);
         let all = tails(&staged)?;
-        let own = all.get(first..first + self.count as usize).ok_or(BatchError::Count)?;
+        let own = all.get(first..).and_then(|rest| rest.get(..self.count as usize));
+        let own = own.ok_or(BatchError::Count)?;
         let renumbered = (self.base..).zip(own).map(|(offset, record)| EncodedRecord {
             offset,
             timestamp_ms: record.timestamp_ms,
@@ -192,6 +195,27 @@ mod tests {
         assert_eq!(restore(0, 3), Ok(batch_of(50, &[1, 2, 3])));
         assert_eq!(restore(1, 2), Ok(batch_of(50, &[2, 3])));
         assert_eq!(restore(2, 2), Err(BatchError::Count));
+    }
+
+    #[test]
+    fn damaged_placeholder_or_batch_causes_no_panic() {
+        let staged = batch_of(0, &[1, 2, 3]);
+        let intact = Placeholder { base: u64::MAX - 2, ..placeholder(&staged, 1, 2) };
+        let stored = intact.encode(3);
+        let damaged = |bytes: &Bytes, at: usize| {
+            let with = |byte| [&bytes[..at], &[byte], &bytes[at + 1..]].concat();
+            [bytes[..at].to_vec(), with(0), with(0x7f), with(0xff)]
+        };
+
+        for bytes in (0..stored.len()).flat_map(|at| damaged(&stored, at)) {
+            let Some(decoded) = Placeholder::decode(&bytes) else { continue };
+            assert!(bytes.len() == stored.len() && !decoded.offsets().is_empty());
+            drop(decoded.restore(staged.to_vec()));
+        }
+        for bytes in (0..staged.len()).flat_map(|at| damaged(&staged, at)) {
+            let is_truncated = bytes.len() < staged.len();
+            assert!(intact.restore(bytes).is_err() || !is_truncated);
+        }
     }
 
     #[test]
