@@ -11,9 +11,11 @@
 use std::sync::Arc;
 use std::sync::mpsc;
 
+use self::bucket_streams::BucketStreams;
 use crate::engine::{Body, Committed, Engine, Op, SubmitError, WriteBatch};
 use crate::format::batch::build_records;
 
+mod bucket_streams;
 mod cases;
 mod conditions;
 mod generate;
@@ -31,16 +33,29 @@ pub use model::{Model, Shutdown};
 ///
 /// Panics if the engine violates a guarantee.
 pub fn run(open: impl Fn() -> Arc<dyn Engine>) {
+    run_cases(&open);
+    for seed in 0..20 {
+        let engine = open();
+        random_writes(engine.as_ref(), &mut Model::default(), seed, 120);
+        engine.close();
+    }
+}
+
+/// Checks each guarantee with logs that are bucket streams. Each call of `open` must return a new,
+/// empty engine.
+///
+/// # Panics
+///
+/// Panics if the engine violates a guarantee.
+pub fn run_on_bucket_streams(open: impl Fn() -> Arc<dyn Engine>) {
+    run_cases(|| Arc::new(BucketStreams { inner: open() }));
+}
+
+fn run_cases(open: impl Fn() -> Arc<dyn Engine>) {
     for case in [cases::ALL, queues::ALL, conditions::ALL, limits::ALL, transactions::ALL].concat()
     {
         let engine = open();
         case(engine.as_ref());
-        engine.close();
-    }
-
-    for seed in 0..20 {
-        let engine = open();
-        random_writes(engine.as_ref(), &mut Model::default(), seed, 120);
         engine.close();
     }
 

@@ -166,3 +166,75 @@ impl Draft {
 fn to_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("an object ends with the write that exceeds its size limit")
 }
+
+#[cfg(test)]
+mod tests {
+    use storage::AppendRules;
+    use storage::batch::Placeholder;
+
+    use super::*;
+
+    fn append(log: u64, body: Body) -> Append {
+        Append { log: LogId(log), body, targets: Vec::new(), dedup_id: None, rules: None }
+    }
+
+    fn record(byte: u8, bytes: usize) -> StoredRecord {
+        let tail = vec![byte; bytes].into();
+        StoredRecord { subject: Default::default(), timestamp_ms: 0, tail }
+    }
+
+    fn single(log: u64, byte: u8, bytes: usize) -> Append {
+        append(log, Body::Record(record(byte, bytes)))
+    }
+
+    /// Returns the object of some appends, and the place of each.
+    fn encode(appends: &[Append], batch_bytes_min: usize) -> (Bytes, Vec<Option<StagedRecords>>) {
+        let mut draft = Draft::default();
+        let slots: Vec<_> = appends.iter().map(|append| draft.add(append)).collect();
+        let (content, layout) = draft.encode(batch_bytes_min);
+        (content, slots.into_iter().map(|slot| layout.place(7, slot)).collect())
+    }
+
+    /// Returns the first byte of the record at a place.
+    fn read(content: &[u8], records: StagedRecords) -> u8 {
+        let placeholder = Placeholder { base: 0, count: 1, records, batch_bytes: 1 };
+        let range = placeholder.range_in_object();
+        let staged = content[range.start as usize..range.end as usize].to_vec();
+        batch::tails(&placeholder.restore(staged).unwrap()).unwrap()[0].tail[0]
+    }
+
+    #[test]
+    fn single_records_of_a_log_share_a_batch_and_logs_are_adjacent() {
+        let built = Body::Built(Box::new(batch::build_records(vec![record(3, 10)])));
+        let rules = Some(Box::new(AppendRules { compress: true, ..AppendRules::default() }));
+        let compressed = Append { rules, ..single(2, 4, 1_000) };
+        let appends = [single(2, 1, 10), single(1, 2, 10), append(2, built), compressed];
+
+        let (content, places) = encode(&appends, 0);
+        let places: Vec<_> = places.into_iter().flatten().collect();
+        assert!(places.iter().map(|place| read(&content, *place)).eq(1..=4));
+        assert_eq!((places[3].batch, places[3].first_record), (places[0].batch, 1));
+        assert_eq!(places[1].batch.position, 0);
+        assert_eq!(places[2].batch.position, places[0].batch.position + places[0].batch.length);
+    }
+
+    #[test]
+    fn full_batch_takes_no_further_records() {
+        let appends = [1, 2, 3].map(|byte| single(1, byte, JOINED_BYTES_MAX as usize / 2 - 100));
+
+        let (_, places) = encode(&appends, 0);
+        assert!(places.into_iter().flatten().map(|place| place.first_record).eq([0, 1, 0]));
+    }
+
+    #[test]
+    fn small_and_invalid_batches_are_left_out() {
+        let bytes = vec![0; 2_000].into();
+        let invalid = Body::Batch { bytes, subject: Default::default(), producer: None };
+        let empty = Body::Records(Vec::new());
+        let appends = [single(1, 1, 10), append(2, invalid), append(3, empty), single(4, 2, 1_000)];
+
+        let (content, places) = encode(&appends, 1_000);
+        let [None, None, None, Some(place)] = places[..] else { panic!("{places:?}") };
+        assert_eq!((place.batch.length as usize, read(&content, place)), (content.len(), 2));
+    }
+}

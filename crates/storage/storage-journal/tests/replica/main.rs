@@ -14,3 +14,4 @@ mod node;
 mod reads;
 mod reserves;
 mod segment_sizes;
+mod staged;
