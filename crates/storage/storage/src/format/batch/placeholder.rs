@@ -138,7 +138,7 @@ impl Placeholder {
         let all = tails(&staged)?;
         let own = all.get(first..).and_then(|rest| rest.get(..self.count as usize));
         let own = own.ok_or(BatchError::Count)?;
-        let renumbered = (self.base..).zip(own).map(|(offset, record)| EncodedRecord {
+        let renumbered = self.offsets().zip(own).map(|(offset, record)| EncodedRecord {
             offset,
             timestamp_ms: record.timestamp_ms,
             tail: &record.tail,
