@@ -23,8 +23,6 @@ struct SalvagePlan {
     ops: Vec<Op>,
     /// The offsets without any readable copy.
     lost_records: Vec<(LogId, Range<Offset>)>,
-    /// An extent must be examined again, because the WAL still has some of its records.
-    is_postponed: bool,
 }
 
 impl SalvagePlan {
@@ -110,12 +108,9 @@ impl Uploader {
         mut row: ObjectRow,
         now_ms: i64,
     ) -> Result<bool, UploadError> {
-        let SalvagePlan { builders, mut ops, lost_records, is_postponed } =
-            self.plan_salvage(epoch, &mut row)?;
+        let SalvagePlan { builders, mut ops, lost_records } = self.plan_salvage(epoch, &mut row)?;
 
-        // An extent is postponed to a later attempt while the WAL still has some of its records.
-        let are_all_records_saved = lost_records.is_empty() && !is_postponed;
-        if are_all_records_saved {
+        if lost_records.is_empty() {
             // The release removes all extents, so the `ops` that reduce them are not needed.
             let release = self.release(&row, now_ms)?;
             let has_changed = self.commit_salvage(epoch, &row, builders, release)?;
@@ -186,11 +181,7 @@ impl Uploader {
                 continue;
             }
 
-            let Some(salvaged) = object.salvage(&self.read_state, &stored)? else {
-                // The WAL still has some of the records, so a later attempt handles this extent.
-                plan.is_postponed = true;
-                continue;
-            };
+            let salvaged = object.salvage(&self.read_state, &stored)?;
             plan.lost_records.extend(salvaged.lost.iter().map(|offsets| (log, offsets.clone())));
             let is_entirely_lost = salvaged.lost == [stored.offsets()];
             if is_entirely_lost {

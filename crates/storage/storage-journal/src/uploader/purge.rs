@@ -88,10 +88,8 @@ fn purge_objects(
 
         let object = DamagedObject::new(tier, epoch, &row);
         let salvaged = object.salvage(read_state, &stored).map_err(|it| test_failed(log, &it))?;
-        // Do not purge an extent with readable records, and no longer report it as lost. `None`
-        // means that the WAL still has some of them.
-        let has_readable_records = salvaged.is_none_or(|salvaged| !salvaged.runs.is_empty());
-        if has_readable_records {
+        // Do not purge an extent with readable records, and no longer report it as lost.
+        if !salvaged.runs.is_empty() {
             tier.lost().remove_records(id, &(log, offsets));
             continue;
         }

@@ -21,7 +21,7 @@ use crate::files::data_file::{DamageSink, DataFileError, FlushedBatch};
 use crate::format::tier_rows::{ObjectExtent, ObjectRow, TierEpoch};
 use crate::fs::vfs::VfsFile;
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest};
-use crate::read_state::ReadState;
+use crate::read_state::{ReadState, StoredPart};
 use crate::tier::ObjectTier;
 
 /// A lost object, presented as a damaged file. An outage does not count as damage.
@@ -127,14 +127,13 @@ impl DamagedObject {
         Arc::new(Self { store, object, is_missing: AtomicBool::new(false) })
     }
 
-    /// Splits an extent into readable and lost records, by reading it from the data files and from
-    /// the object. Returns `None` while the WAL has some of its records, which can happen on a new
-    /// leader.
+    /// Splits an extent into readable and lost records, by reading it from the disk and from
+    /// the object.
     pub(super) fn salvage(
         self: &Arc<Self>,
         read_state: &ReadState,
         stored: &ObjectExtent,
-    ) -> io::Result<Option<Salvaged>> {
+    ) -> io::Result<Salvaged> {
         let log = stored.log;
         let Range { start, end } = stored.offsets();
         let is_live =
@@ -143,10 +142,7 @@ impl DamagedObject {
 
         // The disk comes first, because an intact local copy saves the download.
         let missing_on_disk = Unreadable::default();
-        let is_flushed = read_from_disk(read_state, stored, &missing_on_disk, &mut batches)?;
-        if !is_flushed {
-            return Ok(None);
-        }
+        read_from_disk(read_state, stored, &missing_on_disk, &mut batches)?;
 
         // Read the object only if the disk lacks something.
         let missing_in_object = Unreadable::default();
@@ -165,18 +161,18 @@ impl DamagedObject {
                 && is_live(gap.start, gap.end)
         };
         let live = batches.into_values().filter(|batch| is_live(batch.base, batch.last + 1));
-        Ok(Some(Salvaged::from_batches(start..end, live, is_lost)))
+        Ok(Salvaged::from_batches(start..end, live, is_lost))
     }
 }
 
-/// Adds the batches of an extent that are intact in the data files to `batches`, and the other
-/// offsets to `missing_on_disk`. Returns `false` if the WAL still has some of the records.
+/// Adds the batches of an extent that are intact in the data files or in the WAL to `batches`, and the
+/// other offsets to `missing_on_disk`.
 fn read_from_disk(
     read_state: &ReadState,
     stored: &ObjectExtent,
     missing_on_disk: &Unreadable,
     batches: &mut BTreeMap<Offset, FlushedBatch>,
-) -> io::Result<bool> {
+) -> io::Result<()> {
     let log = stored.log;
     let Range { start, end } = stored.offsets();
     // These queries do not fail on damage. They skip it and add it to `missing_on_disk`.
@@ -185,29 +181,38 @@ fn read_from_disk(
     let mut from = start;
     let mut moves = 0;
     while from < end && read_state.state().live_in(log, from, end - 1) > 0 {
-        // Live records that are in no extent are still in the WAL.
-        let Some(extent) = read_state.state().extent_from(log, from) else { return Ok(false) };
-        let part = from.max(extent.base)..end.min(extent.last + 1);
-        if !extent.is_local() {
-            missing_on_disk.0.borrow_mut().push(part);
-        } else {
-            match read(&files, &extent, part, batches) {
-                // A merge of data files has moved the extent, so it is looked up again.
-                Err(FetchError::Moved) if moves < MOVES_MAX => {
-                    moves += 1;
-                    continue;
+        let next = match read_state.locate(log, from..end) {
+            StoredPart::Extent(extent) => {
+                let part = from.max(extent.base)..end.min(extent.last + 1);
+                if extent.is_local() {
+                    read(&files, &extent, part, batches).map(|()| extent.last + 1)
+                } else {
+                    missing_on_disk.0.borrow_mut().push(part);
+                    Ok(extent.last + 1)
                 }
-                read => read.map_err(failed)?,
             }
+            StoredPart::Wal(located) => {
+                let read = read_state.reader(log).read_unflushed(located, READ_BYTES);
+                read.map(|read| {
+                    let next = read.last().map_or(end, |batch| batch.last + 1);
+                    batches.extend(read.into_iter().map(|batch| (batch.base, batch)));
+                    next
+                })
+            }
+        };
+        match next {
+            // A flush or a merge has moved the records, so they are looked up again.
+            Err(FetchError::Moved) if moves < MOVES_MAX => moves += 1,
+            // A damaged segment is flushed early, so a later attempt finds a data file.
+            next => from = next.map_err(failed)?,
         }
-        from = extent.last + 1;
     }
 
     // A placeholder is no copy of its records.
     for (_, staged) in batches.extract_if(.., |_, batch| is_placeholder(&batch.bytes)) {
         missing_on_disk.0.borrow_mut().push(staged.base..staged.last + 1);
     }
-    Ok(true)
+    Ok(())
 }
 
 /// Adds the intact batches in a part of an extent to `batches`.

@@ -377,6 +377,27 @@ fn lost_staged_object_is_reported_stops_no_other_log_and_returns_or_is_purged() 
 }
 
 #[test]
+fn lost_pack_loses_only_the_records_for_which_the_wal_has_placeholders() {
+    let mut fixture = Fixture::new(StagingOptions { batch_bytes_min: 1_000, ..forced() });
+    for count in [1, 5, 1, 5] {
+        fixture.node.append(LOG, count).unwrap();
+    }
+    while fixture.node.uploader.step().unwrap() {}
+    let [name] = &Vec::from_iter(fixture.objects().into_keys())[..] else { panic!("one pack") };
+    fixture.store.inner.set(name, None);
+
+    let mut fixture = fixture.crash();
+    while fixture.node.uploader.step().unwrap() {}
+    let journal = fixture.node.journal.clone();
+    assert_eq!(journal.lost_offsets(), [(LOG, 1..6), (LOG, 7..12)]);
+    assert!(matches!(fixture.node.offsets(LOG), Err(ReadError::Unreadable(_))));
+
+    assert_eq!(journal.purge_lost(LOG, u64::MAX), Ok(10));
+    assert_eq!(fixture.node.offsets(LOG), Ok(vec![0, 6]));
+    fixture.assert_cleans_up();
+}
+
+#[test]
 fn record_that_is_deleted_before_its_pass_leaves_the_store() {
     let mut fixture = Fixture::new(forced());
     fixture.node.append(LOG, 5).unwrap();
