@@ -34,7 +34,7 @@ macro_rules! delegate_log_methods {
             fn compressed_share() -> f64;
             fn local_bytes() -> u64;
             fn tier_bounds() -> Option<TierBounds>;
-            fn routed_bytes() -> $crate::RoutedBytes;
+            fn routed_bytes() -> $crate::staging::RoutedBytes;
             fn seek_isolated(timestamp_ms: i64, isolation: Isolation)
                 -> Result<Option<(Offset, i64)>, ReadError>;
             fn last(filter: &Filter) -> Result<Option<Offset>, ReadError>;

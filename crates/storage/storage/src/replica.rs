@@ -20,7 +20,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::fetch::{RecordFetch, RecordRange, RecordsReply, RecordsRequest};
-use crate::engine::{Damage, Engine, EngineStats};
+use crate::engine::{Damage, Engine, EngineStats, LogId};
 use crate::format::compression::transit::Selection;
 
 /// The position of an entry in the log, and the leader that has created it.
@@ -149,7 +149,7 @@ pub trait ReadableReplica: Send + Sync {
 
     /// Returns [`Engine::local_bytes`] of this replica, even if it is incomplete or damaged. Returns `None`
     /// if it is closed.
-    fn local_bytes(&self, log: crate::LogId) -> Option<u64>;
+    fn local_bytes(&self, log: LogId) -> Option<u64>;
 
     /// Calls `wake` on any thread once the entry at `index` is applied. It must not block. The caller
     /// needs a time limit, because `wake` is dropped if too many calls wait, or if the replica closes.

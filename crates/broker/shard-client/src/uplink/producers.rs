@@ -57,14 +57,14 @@ impl GrantKey {
 }
 
 #[derive(Debug)]
-enum Waiting {
+enum WaitingRequest {
     /// An append whose batch has this position in the object with this id.
     Staged { id: RequestId, append: Append, object: u64, position: u32 },
     /// A request that only follows such an append.
     Follower(Option<RequestId>, Request),
 }
 
-impl Waiting {
+impl WaitingRequest {
     fn memory(&self) -> usize {
         match self {
             Self::Staged { append, .. } => request_cost(append.batch.len()),
@@ -79,7 +79,7 @@ struct Producer {
     /// The appends without a reply, by their ids.
     in_flight: BTreeMap<u64, GrantKey>,
     /// The waiting requests in order, each with its memory.
-    waiting: VecDeque<(Waiting, usize)>,
+    waiting: VecDeque<(WaitingRequest, usize)>,
 }
 
 impl Producer {
@@ -198,19 +198,21 @@ impl Producers {
         let waiting = match (id, request) {
             (Some(id), Request::Write(WriteRequest::Append(append))) => {
                 match self.stage(now, conn, tenant, id, &append) {
-                    Some((object, position)) => Waiting::Staged { id, append, object, position },
-                    None => Waiting::Follower(Some(id), WriteRequest::Append(append).into()),
+                    Some((object, position)) => {
+                        WaitingRequest::Staged { id, append, object, position }
+                    }
+                    None => WaitingRequest::Follower(Some(id), WriteRequest::Append(append).into()),
                 }
             }
-            (id, request) => Waiting::Follower(id, request),
+            (id, request) => WaitingRequest::Follower(id, request),
         };
 
         let producer = self.producers.get_mut(&conn).expect("the caller has found the producer");
         match waiting {
-            Waiting::Follower(id, request) if producer.waiting.is_empty() => {
+            WaitingRequest::Follower(id, request) if producer.waiting.is_empty() => {
                 self.actions.push_back(Action::Request(conn, ToLeader::Request(id, request)));
             }
-            Waiting::Follower(..) | Waiting::Staged { .. } => {
+            WaitingRequest::Follower(..) | WaitingRequest::Staged { .. } => {
                 let bytes = waiting.memory();
                 producer.waiting.push_back((waiting, bytes));
                 self.waiting_bytes += bytes;
@@ -373,18 +375,18 @@ impl Producers {
         self.producers = producers;
     }
 
-    fn is_ready(&self, waiting: &Waiting) -> bool {
-        let Waiting::Staged { object, .. } = waiting else { return true };
+    fn is_ready(&self, waiting: &WaitingRequest) -> bool {
+        let WaitingRequest::Staged { object, .. } = waiting else { return true };
         self.is_stopped || matches!(self.objects[object].stage, Stage::Downloaded | Stage::Failed)
     }
 
     /// Sends a request that has left its queue. An append has its bytes, unless the leader has them.
-    fn send(&mut self, conn: ConnId, waiting: Waiting, bytes: usize) {
+    fn send(&mut self, conn: ConnId, waiting: WaitingRequest, bytes: usize) {
         match waiting {
-            Waiting::Follower(id, request) => {
+            WaitingRequest::Follower(id, request) => {
                 self.actions.push_back(Action::Request(conn, ToLeader::Request(id, request)));
             }
-            Waiting::Staged { id, append, object, position } => {
+            WaitingRequest::Staged { id, append, object, position } => {
                 self.send_append(conn, id, append, object, position);
             }
         }
@@ -430,9 +432,9 @@ impl Producers {
     /// Returns the number of waiting requests whose clients await no acknowledgement.
     pub(super) fn unacknowledged(&self) -> usize {
         let waiting = self.producers.values().flat_map(|producer| &producer.waiting);
-        let is_live = |(waiting, _): &&(Waiting, usize)| match waiting {
-            Waiting::Staged { append, .. } => append.ack_level == AckLevel::Routed,
-            Waiting::Follower(_, request) => is_unacknowledged(request),
+        let is_live = |(waiting, _): &&(WaitingRequest, usize)| match waiting {
+            WaitingRequest::Staged { append, .. } => append.ack_level == AckLevel::Routed,
+            WaitingRequest::Follower(_, request) => is_unacknowledged(request),
         };
         waiting.filter(is_live).count()
     }

@@ -188,8 +188,8 @@ impl WaitingWrites {
 
     /// Returns the error of an outage that is more than a single slow request.
     pub(super) fn lasting_error(&self) -> Option<&str> {
-        let outage = self.outage.as_ref().filter(|_| self.failures >= FAULT_FAILURES_MIN)?;
-        Some(&outage.error)
+        let outage = self.outage.as_ref()?;
+        (self.failures >= FAULT_FAILURES_MIN).then_some(&outage.error)
     }
 
     /// Adds a write. Returns it if it need not wait; it must then follow [`Self::take_ready`].

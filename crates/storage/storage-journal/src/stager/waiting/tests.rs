@@ -1,3 +1,5 @@
+//! Tests the order, the limits and the outages of waiting writes.
+
 use bytes::Bytes;
 use storage::{Append, Body, StoredRecord, WriteMode};
 
