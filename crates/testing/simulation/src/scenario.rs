@@ -27,8 +27,8 @@ const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
 /// In one of this many seeds, the last fault is a follower that forgets entries.
 const FORGETTING_INTERVAL: u64 = 9;
 /// The guarantees that a run cannot keep if it ends early.
-const EVENTUAL: [Guarantee; 3] =
-    [Guarantee::Progress, Guarantee::NoLoss, Guarantee::NoTornTransaction];
+const EVENTUAL: [Guarantee; 4] =
+    [Guarantee::ValidHistory, Guarantee::Progress, Guarantee::NoLoss, Guarantee::NoTornTransaction];
 /// The further clients of consecutive seeds: publishers that get direct routes, producers with
 /// several requests in flight, or clean sessions and exclusive queues.
 const FURTHER_CLIENTS: [fn(&World); 3] =

@@ -85,9 +85,11 @@ pub(crate) fn start_uploader(process: &Process, shard: ShardId, engine: Arc<dyn 
 pub(crate) fn start_faults(world: &World) {
     let Some(bucket) = world.bucket.clone() else { return };
     let world = world.clone();
+    // Nothing is staged during a fault and for a while after it.
+    let pause_limit_ms = if world.bucket_streams.is_some() { 7_000 } else { 3_000 };
     spawn(async move {
         loop {
-            sleep(world.millis(0..3_000)).await;
+            sleep(world.millis(0..pause_limit_ms)).await;
             if world.state().is_healed {
                 return;
             }

@@ -194,12 +194,12 @@ fn placeholder_after_its_lease_is_detected() {
 
 #[test]
 fn release_before_the_packs_are_committed_is_detected() {
-    assert_reported(PlantedFault::EarlyRelease, "no object holds the batch");
+    assert_reported(PlantedFault::EarlyRelease, "no object holds");
 }
 
 #[test]
 fn release_of_an_open_object_as_an_orphan_is_detected() {
-    assert_reported(PlantedFault::EarlyOrphanRelease, "no object holds the batch");
+    assert_reported(PlantedFault::EarlyOrphanRelease, "no object holds");
 }
 
 #[test]

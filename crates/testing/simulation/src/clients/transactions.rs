@@ -99,7 +99,7 @@ impl<'a> Instance<'a> {
         self.producer.sequence += 1;
 
         let is_healed = world.state().is_healed;
-        if world.bucket_streams.is_some() && !is_healed && world.below(3) == 0 {
+        if world.bucket_streams.is_some() && !is_healed && world.below(2) == 0 {
             return self.abort_during(&batches).await.inspect(|()| count(ABORTED));
         }
         for (partition, batch) in &batches {
