@@ -26,7 +26,8 @@ ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_
 CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka kafka_view_offsets amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols topics web_clients
 SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
 	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
-BUCKET_TESTS := mqtt mqtt_order nats jetstream jetstream_consumers objects kafka kafka_transactions amqp amqp_queues amqp10 rocketmq cross_protocol pipelines
+# The tests of core NATS are left out, because they store nothing.
+BUCKET_TESTS := mqtt mqtt_order jetstream jetstream_consumers objects kafka kafka_transactions amqp amqp_queues amqp10 rocketmq cross_protocol pipelines
 # `make test` runs these files with Python clients, and `make test-ci` adds all others.
 CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq stream_settings end_to_end
 # It also runs these tests of other files, which take a real client through the remaining features.

@@ -1,9 +1,10 @@
+import { bucketRoutesEn } from "./bucketRoutes.en";
 import { devicesEn } from "./devices.en";
 import { monitoringEn } from "./monitoring.en";
 import { resourcesEn } from "./resources.en";
 import { rulesEn } from "./rules.en";
 import { sitesEn } from "./sites.en";
-import { bucketRoutesEn, streamSettingsEn } from "./streamSettings.en";
+import { streamSettingsEn } from "./streamSettings.en";
 import { topicsEn } from "./topics.en";
 import { viewsEn } from "./views.en";
 import { workflowsEn } from "./workflows.en";

@@ -1,10 +1,11 @@
+import { bucketRoutesZh } from "./bucketRoutes.zh";
 import { devicesZh } from "./devices.zh";
 import type { en } from "./en";
 import { monitoringZh } from "./monitoring.zh";
 import { resourcesZh } from "./resources.zh";
 import { rulesZh } from "./rules.zh";
 import { sitesZh } from "./sites.zh";
-import { bucketRoutesZh, streamSettingsZh } from "./streamSettings.zh";
+import { streamSettingsZh } from "./streamSettings.zh";
 import { topicsZh } from "./topics.zh";
 import { viewsZh } from "./views.zh";
 import { workflowsZh } from "./workflows.zh";

@@ -528,8 +528,9 @@ WITH_USERS = [kafka_access, amqp_topology, rabbitmq_settings, admin_api]
 
 
 @pytest.mark.parametrize("generate", [kafka_configs, jetstream, rocketmq, schema_registry, *WITH_USERS])
-def test_declarations_are_reported_unchanged_also_after_a_restart(configured, generate):
-    server = configured('[security]\nallowed_hosts = ["127.0.0.1:1"]')
+def test_declarations_are_reported_unchanged_also_after_a_restart(configured, generate, tmp_path):
+    # Bucket streams need an object tier.
+    server = configured(f'[tier]\nurl = "file://{tmp_path}/objects"\n[security]\nallowed_hosts = ["127.0.0.1:1"]')
     if generate in WITH_USERS:
         assert Api(server).request("POST", "setup", {"user": "admin", "password": ADMIN_PASSWORD})[0] == 201
     cases = list(generate(server))
