@@ -138,6 +138,24 @@ def test_queue_refers_to_a_staged_record_that_survives_a_crash_and_is_not_dumped
         assert [delivery[-1] for delivery in deliveries] == [b"before", large(0), b"after"]
 
 
+def test_shutdown_answers_the_writes_that_wait(tmp_path):
+    with start(tmp_path) as server:
+        bucket_streams.create(Api(server), "orders", partitions=2)
+        before = tier.metric(server, "broker_messages_in_total")
+        with kafka.RawClient(server.address("kafka")) as wire:
+            # At least one of the partitions belongs to a worker without connections.
+            data = [kafka.produce_topic("orders", kafka.batch([(None, large(0), [])]), index) for index in (0, 1)]
+            requests = [
+                wire.send("Produce", 8, transactional_id=None, acks=-1, timeout_ms=10_000, topic_data=[topic])
+                for topic in data
+            ]
+            wait_until(
+                lambda: tier.metric(server, "broker_messages_in_total") >= before + 2, "the server has both writes"
+            )
+            server.process.terminate()
+            assert [wire.receive(it).responses[0].partition_responses[0].error_code for it in requests] == [0, 0]
+
+
 def test_setting_is_refused_without_a_tier(server, tmp_path):
     with pytest.raises(KafkaException, match="tier.url") as refusal:
         create_topic(server, "orders", {DISKLESS: "true"})

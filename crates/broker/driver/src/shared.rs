@@ -74,6 +74,8 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) limiter: ConnectionLimiter,
     pub(crate) draining: AtomicBool,
+    /// The number of workers whose connections can still wait for replies in the shutdown.
+    pub(crate) unanswered_workers: AtomicUsize,
     /// Whether new connections wait in the backlogs of the listeners.
     pub(crate) is_accept_paused: AtomicBool,
     /// 0 outside lame duck mode, and otherwise one more than the current step.
@@ -97,6 +99,7 @@ impl Shared {
             settings,
             limiter,
             draining: AtomicBool::new(false),
+            unanswered_workers: AtomicUsize::new(workers),
             is_accept_paused: AtomicBool::new(false),
             lame_duck: AtomicUsize::new(0),
             keeps_accepting: AtomicBool::new(false),

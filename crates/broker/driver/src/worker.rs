@@ -64,6 +64,8 @@ pub(crate) struct Worker<R: BrokerApi> {
     incoming: Vec<WorkerMessage<R::Completion>>,
     /// The time at which the shutdown started, and then that at which the last session was told.
     draining: Option<Instant>,
+    /// `true` once the connections have all the replies that they get before the shutdown.
+    is_answered: bool,
     stopping: StoppingConnections,
     lame_duck: Option<Box<lame_duck::LameDuck>>,
     announcement: lame_duck::Announcement,
@@ -123,6 +125,7 @@ impl<R: BrokerApi> Worker<R> {
             acceptor,
             incoming: Vec::new(),
             draining: None,
+            is_answered: false,
             stopping: StoppingConnections::default(),
             lame_duck: None,
             announcement: lame_duck::Announcement::default(),

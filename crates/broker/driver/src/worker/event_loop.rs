@@ -501,13 +501,18 @@ impl<R: BrokerApi> Worker<R> {
             return false;
         }
 
-        let is_timed_out = now >= drain_started_at + DRAIN_TIMEOUT;
-        is_timed_out
-            || !self
-                .table
-                .slab
-                .iter()
-                .any(|connection| Self::delays_drain(connection, drain_started_at, now))
+        let unanswered_workers = &self.table.shared.unanswered_workers;
+        if !std::mem::replace(&mut self.is_answered, true) {
+            unanswered_workers.fetch_sub(1, Ordering::AcqRel);
+        }
+        if now >= drain_started_at + DRAIN_TIMEOUT {
+            return true;
+        }
+
+        // This worker can handle the commits for which the connections of another one wait.
+        let delays =
+            |connection: &Connection| Self::delays_drain(connection, drain_started_at, now);
+        unanswered_workers.load(Ordering::Acquire) == 0 && !self.table.slab.iter().any(delays)
     }
 
     /// Returns `true` if the shutdown should still wait for a connection.
