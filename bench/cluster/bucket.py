@@ -9,7 +9,8 @@ upload and 30 ms to every other request. The producers are librdkafka with rando
 price      The requests for 32 MiB/s through a follower into 64 partitions, with 1 and with 30 consumer groups. The
            count runs from the creation of the stream until its deletion has removed the last payload.
 crossings  The bytes between zones at 32 MiB/s, with producers and a consumer group in each zone.
-delay      The time from a complete batch to its acknowledgement at 10 MB/s, at the leader and through a follower.
+delay      The time to an acknowledgement at 10 MB/s, at the leader and through a follower. With the settings of the
+           guide, it includes `linger.ms`. The other rows write complete batches, which do not linger.
 neighbors  The delay of a quiet bucket stream and an ordinary one beside a busy bucket stream, in alternating rounds.
 faults     Writes at 10 MB/s without retries, during an outage of 60 s and while 5 % of the requests fail.
 modes      100 changes of the mode under an idempotent and a transactional producer.
@@ -51,6 +52,8 @@ MIB, GIB = 1 << 20, 1 << 30
 # In dollars per request. Deletions are free.
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 0.4e-6, "head": 0.4e-6}
 SETTINGS = {"tier.delete_delay": "10s", "tier.max_disk_percent": 100}
+# The settings that docs/guides/storage/bucket-streams.md recommends, and librdkafka's default number of records.
+GUIDE = {"batch.size": 1_000_000, "linger.ms": 100, "batch.num.messages": 10_000}
 # A load that stays below this share of its rate has not measured what its target is about.
 RATE_SHARE_MIN = 0.9
 WARM_UP_SECONDS = 3
@@ -213,21 +216,27 @@ class Benchmark:
 
     def delay(self):
         site = self.site
-        for title, node, limit in (("At the leader", site.leader, 450), ("Through a follower", site.followers[0], 550)):
-            load = self.load(f"delay-{node.name}", 10 * MEGABYTE, 15, batch_kib=64, warm_up=WARM_UP_SECONDS)
-            with self.streams(load) as clients:
-                before = site.traffic()
-                writes = Producer(clients, node, load).finish()
-                received = (site.traffic() - before).kafka_bytes[zone_of(node)]
-                routes = site.routes(load.topic)
+        for place, node, limit in (("At the leader", site.leader, 450), ("Through a follower", site.followers[0], 550)):
+            batches = self.load(f"batches-{node.name}", 10 * MEGABYTE, 10, batch_kib=64, warm_up=WARM_UP_SECONDS)
+            records = dataclasses.replace(batches, topic=f"records-{node.name}", batch_records=2, settings=GUIDE)
+            yield from self.delay_of(f"{place}, with the guide's settings", node, records, limit)
+            yield from self.delay_of(f"{place}, from a complete batch", node, batches, limit)
 
-            assert not writes.failures(), f"{writes.failures()} records were not written"
-            yield figure(f"{title}: share of the bytes sent to it", received / writes.size(), "{:.0%}", minimum=0.9)
-            writes = writes.after(WARM_UP_SECONDS)
-            yield figure(f"{title}: p99 of an acknowledgement", writes.percentile_ms(99), "{:.0f} ms", limit)
-            yield figure(f"{title}: p50 of an acknowledgement", writes.percentile_ms(50), "{:.0f} ms")
-            yield rate_line(title, writes.rate(), load.bytes_per_second)
-            yield route_line(title, routes)
+    def delay_of(self, title, node, load, limit):
+        site = self.site
+        with self.streams(load) as clients:
+            before = site.traffic()
+            writes = Producer(clients, node, load).finish()
+            received = (site.traffic() - before).kafka_bytes[zone_of(node)]
+            routes = site.routes(load.topic)
+        assert not writes.failures(), f"{writes.failures()} records were not written"
+        assert received > writes.size(), f"the producer has not sent its records to {node}"
+
+        writes = writes.after(WARM_UP_SECONDS)
+        yield figure(f"{title}: p99 of an acknowledgement", writes.percentile_ms(99), "{:.0f} ms", limit)
+        yield figure(f"{title}: p50 of an acknowledgement", writes.percentile_ms(50), "{:.0f} ms")
+        yield rate_line(title, writes.rate(), load.bytes_per_second)
+        yield route_line(title, routes)
 
     def neighbors(self):
         site = self.site
