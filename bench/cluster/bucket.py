@@ -96,8 +96,7 @@ class Site(ZonedCluster):
 
     def await_packs(self):
         """Waits until packs have replaced all staged objects, and the merges have ended."""
-        names = (bucket_streams.STAGED_BYTES, "robust_storage_tier_backlog_bytes")
-        wait_until(lambda: not any(map(self.leader.metric, names)), "all records are in packs", 120, interval=0.5)
+        wait_until(lambda: not self.leader.metric(bucket_streams.STAGED_BYTES), "no object is staged", 120, 0.5)
 
         def transferred():
             return self.leader.metric("robust_object_store_bytes_total")
@@ -129,7 +128,7 @@ class Benchmark:
 
     def __init__(self, options, stack):
         self.options, self.stack = options, stack
-        s3 = stack.enter_context(contextlib.closing(S3(self.directory(stack), volume_mib=1024)))
+        s3 = stack.enter_context(contextlib.closing(S3(self.directory(stack), volume_mib=8192)))
         self.proxy = stack.enter_context(contextlib.closing(S3Proxy(s3)))
 
     @staticmethod

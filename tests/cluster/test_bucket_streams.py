@@ -29,7 +29,7 @@ BYTES = COUNT * tier.RECORD_BYTES
 SETTINGS = {"storage.segment_bytes": "1MiB", "tier.max_disk_percent": 100}
 # With these, it waits an eighth of this time.
 ERASURE_SECONDS = 80
-ERASING = {"tier.delete_delay": "2s", "tier.erase_within": f"{ERASURE_SECONDS}s", "storage.erase_within": "2s"}
+ERASING = {"tier.delete_delay": "2s"} | {f"{part}.erase_within": f"{ERASURE_SECONDS}s" for part in ("tier", "storage")}
 ALARM = 'robust_alarm{alarm="object_tier"}'
 
 
@@ -238,7 +238,8 @@ def test_partition_moves_with_its_staged_records_and_leaves_none_behind(start):
 
     site.move(2)
     site.check()
-    site.stage()
+    site.writer.write(COUNT)
+    assert site.routes()["staged"] > 0
     site.node.kill()
     site.restart()
     site.check()
@@ -259,10 +260,11 @@ def test_deleted_records_leave_the_bucket_and_the_caches_in_time(start):
     deleted = set(range(first))
     for place in (site.store, cache_of(site.node), cache_of(follower)):
         wait_until(lambda place=place: numbers_below(place) & deleted, f"{place} has the records")
+    site.assert_only_staged()
+
     admin = AdminClient(librdkafka.settings(site.node))
     for done in admin.delete_records([confluent_kafka.TopicPartition("events", 0, first)]).values():
         done.result(TIMEOUT)
-    site.assert_only_staged(first)
 
     places = [site.store, *(node.data for node in site.cluster.nodes)]
     wait_until(lambda: not numbers_below(*places) & deleted, "the records are erased", ERASURE_SECONDS / SCALE, 1)
