@@ -230,6 +230,20 @@ def test_replica_catches_up_without_the_payloads_and_serves_them(start, is_empty
 
 
 @pytest.mark.slow
+def test_stream_adds_up_the_routes_of_its_partitions_on_all_shards(start):
+    site = start("a")
+    site.ctl.run("cluster", "add-shard", "--yes")
+    wait_until(lambda: site.cluster.shards()[-1]["active"], "the new shard is active", SETTLE_TIMEOUT)
+    bucket_streams.create(site.api, "spread", partitions=2, bucket=False)
+    bucket_streams.set_mode(site.api, "spread", True)
+    assert {partition["shard"] for partition in site.api.get("streams/spread")["partition_details"]} == {1, 2}
+
+    for partition in range(2):
+        librdkafka.write(site.node, "spread", bytes(600_000), partition=partition)
+    wait_until(lambda: bucket_streams.routes(site.api, "spread").total() > 1_200_000, "both shards have reported")
+
+
+@pytest.mark.slow
 def test_partition_moves_with_its_staged_records_and_leaves_none_behind(start):
     site = start("a", ERASING)
     site.ctl.run("cluster", "add-shard", "--yes")
