@@ -19,6 +19,9 @@ deletion   The payloads that stay in the bucket after the streams of all rows ar
 
 `tier.delete_delay` is only 10 s, so that the deletions happen within the run. That raises the price, because a leader
 checks its claim four times per delay. All rows take about ten minutes.
+
+At 32 MiB/s, SeaweedFS alone needs almost a core. If the routes show `slow_store` without a fault, the machine is too
+small, and `--store memory` lets the proxy keep the objects itself.
 """
 
 import argparse
@@ -38,8 +41,9 @@ from benchlib import page
 from benchlib.bucket_clients import Group, Producer, Writes, await_groups
 from benchlib.environment import build, log_progress, machine, require_program
 from benchlib.figures import MEGABYTE, figure
+from benchlib.memory_store import memory_proxy
 from benchlib.paced_producer import MARKER, Load
-from benchlib.zoned_cluster import ZonedCluster, zone_of
+from benchlib.zoned_cluster import ZonedCluster, samples, zone_of
 from harness import bucket_streams, tier
 from harness.api import Api
 from harness.s3 import S3
@@ -113,6 +117,11 @@ class Site(ZonedCluster):
     def routes(self, name):
         return bucket_streams.routes(self.api, name)
 
+    def follower_routes(self):
+        """Returns the bytes that the followers have uploaded for their producers, and have not for each reason."""
+        pages = [node.http("/metrics", {"Cluster-Secret": node.secret})[1] for node in self.followers]
+        return samples("\n".join(pages), "cluster_upload_bytes_total", "route")
+
 
 def route_line(title, routes):
     shares = [f"{size / routes.total():.1%} {route}" for route, size in routes.most_common() if size]
@@ -128,8 +137,11 @@ class Benchmark:
 
     def __init__(self, options, stack):
         self.options, self.stack = options, stack
-        s3 = stack.enter_context(contextlib.closing(S3(self.directory(stack), volume_mib=8192)))
-        self.proxy = stack.enter_context(contextlib.closing(S3Proxy(s3)))
+        if options.store == "memory":
+            proxy = memory_proxy()
+        else:
+            proxy = S3Proxy(stack.enter_context(contextlib.closing(S3(self.directory(stack), volume_mib=8192))))
+        self.proxy = stack.enter_context(contextlib.closing(proxy))
 
     @staticmethod
     def directory(stack):
@@ -198,10 +210,10 @@ class Benchmark:
                 time.sleep(GROUP_WARM_UP_SECONDS)
 
                 began, before = time.monotonic(), site.crossings(zones)
-                routes = site.routes(load.topic)
+                routes, of_followers = site.routes(load.topic), site.follower_routes()
                 time.sleep(15 * self.options.scale)
                 ended, crossed = time.monotonic(), site.crossings(zones) - before
-                routes = site.routes(load.topic) - routes
+                routes, of_followers = site.routes(load.topic) - routes, site.follower_routes() - of_followers
 
                 writes = Writes.of(producers)
                 await_groups(site.leader, groups, writes.records())
@@ -212,6 +224,7 @@ class Benchmark:
             yield [f"{title}: crossings by purpose", listed, "", ""]
             yield rate_line(title, size / (ended - began), 3 * load.bytes_per_second)
             yield route_line(title, routes)
+            yield route_line(f"{title}, on the followers", of_followers)
 
     def delay(self):
         site = self.site
@@ -346,6 +359,7 @@ def main():
     add("--server", help="a robust-server binary (default: ROBUST_SERVER_BIN, or else `make build` runs)")
     add("--scale", type=float, default=1, help="a factor for the durations (default: 1)")
     add("--rate", type=float, default=1, help="a factor for the rates, with which no target applies (default: 1)")
+    add("--store", choices=("seaweedfs", "memory"), default="seaweedfs", help="the store (default: seaweedfs)")
     add("--check", action="store_true", help="exit with status 1 if a target is missed")
     options = parser.parse_args()
     if unknown := set(options.only) - set(ROWS):
@@ -369,7 +383,7 @@ def main():
                 lines.append(line)
             log_progress(f"{row} took {time.monotonic() - began:.0f} s")
 
-    print(machine(), f"scale {options.scale:g}, rate {options.rate:g}", end="\n\n")
+    print(machine(), f"scale {options.scale:g}, rate {options.rate:g}, {options.store}", end="\n\n")
     print(page.table(["Measurement", "Result", "Target", ""], lines))
     sys.exit(options.check and any(line[-1] == "MISSED" for line in lines))
 

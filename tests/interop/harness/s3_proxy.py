@@ -114,8 +114,8 @@ class S3Proxy(http.server.ThreadingHTTPServer):
 
     request_queue_size = 1024
 
-    def __init__(self, s3):
-        super().__init__((HOST, 0), Connection)
+    def __init__(self, s3, connection=Connection):
+        super().__init__((HOST, 0), connection)
         self.s3, self._injection = s3, None
         self._requests, self._lock = collections.Counter(), threading.Lock()
         threading.Thread(target=self.serve_forever, daemon=True).start()
