@@ -57,7 +57,7 @@ MIB, GIB = 1 << 20, 1 << 30
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 0.4e-6, "head": 0.4e-6}
 SETTINGS = {"tier.delete_delay": "10s", "tier.max_disk_percent": 100}
 # The settings that docs/guides/storage/bucket-streams.md recommends, and librdkafka's default number of records.
-GUIDE = {"batch.size": 1_000_000, "linger.ms": 100, "batch.num.messages": 10_000}
+GUIDE = {"batch.size": 1_000_000, "linger.ms": 50, "batch.num.messages": 10_000}
 # A load that stays below this share of its rate has not measured what its target is about.
 RATE_SHARE_MIN = 0.9
 WARM_UP_SECONDS = 3
