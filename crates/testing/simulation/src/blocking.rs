@@ -156,7 +156,7 @@ impl TurnTakingEngine {
     /// Submits a write on the thread of the simulation.
     fn submit_directly(&self, mut write: WriteBatch, done: CommitCallback) {
         if self.world.planted == Some(PlantedFault::ExpiredLease) {
-            self.kept_lease.use_after_end(&*self.inner, &mut write);
+            self.kept_lease.use_after_end(&self.world, &*self.inner, &mut write);
         }
         if self.world.planted == Some(PlantedFault::OvertakingMarker) {
             return planted::submit_behind_markers(&self.process, &self.inner, write, done);

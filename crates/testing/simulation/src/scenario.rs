@@ -252,11 +252,14 @@ async fn await_detection(world: &World, fault: PlantedFault) {
         PlantedFault::UnconfirmedRead => is_broken(world, &[Guarantee::NoStaleRead]),
         PlantedFault::LostRelayPosition => is_broken(world, &[Guarantee::NoDuplicate]),
         PlantedFault::OvertakingMarker => is_broken(world, &[Guarantee::NoAbortedRead]),
+        // Its panic is reported only after the run, and it stops the shard.
+        PlantedFault::ExpiredLease => {
+            world.state().counts.contains_key(staging::planted::LATE_USES)
+        }
         PlantedFault::AppliedGap
         | PlantedFault::OwnDowntime
         | PlantedFault::EarlyReplicaRead
         | PlantedFault::EarlyPlaceholder
-        | PlantedFault::ExpiredLease
         | PlantedFault::EarlyRelease
         | PlantedFault::EarlyOrphanRelease => !world.state().failures.is_empty(),
     };

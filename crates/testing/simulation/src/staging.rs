@@ -41,16 +41,16 @@ pub(crate) struct BucketStreams {
 impl BucketStreams {
     /// Chooses settings that stage every batch, however small and rare.
     pub(crate) fn choose(world: &World, choice: StreamChoice) -> Self {
-        // The stager's own placeholder would replace the planted one.
-        let stages_nothing = world.planted == Some(PlantedFault::ExpiredLease);
+        // This fault must wait for the end of a lease, and the stager must not replace its placeholder.
+        let awaits_lease = world.planted == Some(PlantedFault::ExpiredLease);
         let options = StagingOptions {
             delay: Duration::from_millis(world.choose(&[2, 30, 250])),
             object_bytes: world.choose(&[2, 8, 8_192]) << 10,
             timeout: Duration::from_millis(world.choose(&[300, 1_000, 1_000])),
-            quiet_bytes_per_second: if stages_nothing { 1 << 30 } else { 0 },
+            quiet_bytes_per_second: if awaits_lease { 1 << 30 } else { 0 },
             batch_bytes_min: 0,
             backlog_bytes_max: world.choose(&[32, 128, 1_024]) << 10,
-            lease: world.millis(2_000..6_000),
+            lease: world.millis(if awaits_lease { 10..100 } else { 2_000..6_000 }),
         };
         Self { choice, options, has_node_uploads: world.planted.is_none() && world.below(3) > 0 }
     }

@@ -13,8 +13,10 @@ use storage::{
 };
 use storage_journal::format::tier_rows::{ObjectRow, ObjectSource, TierEpoch};
 
-use crate::world::Process;
+use crate::world::{Process, World};
 
+/// The counter of the placeholders that were requested after the end of their lease.
+pub(crate) const LATE_USES: &str = "placeholders after their lease";
 /// The time for which a batch stays behind the markers. It exceeds the longest delay of the stager.
 const HOLD_TIME: Duration = Duration::from_millis(400);
 
@@ -86,7 +88,7 @@ pub(crate) struct KeptLease(Mutex<Option<(u64, Instant)>>);
 
 impl KeptLease {
     /// Takes a lease. After its end, gives the batch of a write a place in its first object.
-    pub(crate) fn use_after_end(&self, engine: &dyn Engine, write: &mut WriteBatch) {
+    pub(crate) fn use_after_end(&self, world: &World, engine: &dyn Engine, write: &mut WriteBatch) {
         let mut kept = self.0.lock().expect("the lock is not poisoned");
         let Some((object, end)) = *kept else {
             let lease = engine.lease_objects();
@@ -97,6 +99,7 @@ impl KeptLease {
         if Instant::now() >= end
             && let Some((index, bytes, BatchHeader { crc, .. })) = client_batch(write)
         {
+            world.count(LATE_USES);
             let length = bytes.len() as u32;
             let batch = StagedBatch { object, object_length: length, position: 0, length, crc };
             write.ops.insert(index, Op::Staged(StagedRecords { batch, first_record: 0 }));
