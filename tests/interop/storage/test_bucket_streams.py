@@ -145,15 +145,11 @@ def test_shutdown_answers_the_writes_that_wait(tmp_path):
         with kafka.RawClient(server.address("kafka")) as wire:
             # At least one of the partitions belongs to a worker without connections.
             data = [kafka.produce_topic("orders", kafka.batch([(None, large(0), [])]), index) for index in (0, 1)]
-            requests = [
-                wire.send("Produce", 8, transactional_id=None, acks=-1, timeout_ms=10_000, topic_data=[topic])
-                for topic in data
-            ]
-            wait_until(
-                lambda: tier.metric(server, "broker_messages_in_total") >= before + 2, "the server has both writes"
-            )
+            request = wire.send("Produce", 8, transactional_id=None, acks=-1, timeout_ms=10_000, topic_data=data)
+            wait_until(lambda: tier.metric(server, "broker_messages_in_total") >= before + 2, "both writes wait")
             server.process.terminate()
-            assert [wire.receive(it).responses[0].partition_responses[0].error_code for it in requests] == [0, 0]
+            topics = wire.receive(request).responses
+        assert [partition.error_code for topic in topics for partition in topic.partition_responses] == [0, 0]
 
 
 def test_setting_is_refused_without_a_tier(server, tmp_path):
