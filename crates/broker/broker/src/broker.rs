@@ -170,15 +170,10 @@ impl TenantBroker {
         let budget = Arc::new(MemoryAccount::new(options.budget.clone()));
         let buckets = BucketStreams::new(options.node.get().bucket_support, budget.clone());
         let mut random = options.seed.short_value(0);
-        let default_row = recovery::default_stream(
-            &engine,
-            &buckets,
-            &mut catalog,
-            &mut random,
-            options.default_stream,
-        )?;
-        let spool_row =
-            system_stream(&engine, &buckets, &mut catalog, &mut random, spool_settings())?;
+        let settings = options.default_stream;
+        let default_row =
+            recovery::default_stream(&engine, &buckets, &mut catalog, &mut random, settings)?;
+        let spool = system_stream(&engine, &buckets, &mut catalog, &mut random, spool_settings())?;
         let audit = recovery::audit_log(&engine, &buckets, &mut catalog, &options)?;
         if is_damaged {
             recovery::skip_orphaned_logs(&*engine, &mut catalog)?;
@@ -223,7 +218,7 @@ impl TenantBroker {
             peers: peers.clone(),
             paused: PausedConnections::default(),
             member_limits: MemberLimits::default(),
-            spools: spool_row.logs.iter().map(|log| LogId(*log)).collect(),
+            spools: spool.logs.iter().map(|log| LogId(*log)).collect(),
             authorizer: Authorizer::new(policy, bans, options.quota, &options.tenant, &peers),
             tenant: options.tenant,
             audit,

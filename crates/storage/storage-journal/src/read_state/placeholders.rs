@@ -190,9 +190,9 @@ impl PlaceholderReader<'_> {
 
 /// Reads a batch from its staged object, and gives it the offsets of its placeholder.
 fn restore(file: &ObjectFile, placeholder: &Placeholder) -> Result<Bytes, FetchError> {
-    let failed = |error: io::Error| match error.kind() {
-        io::ErrorKind::WouldBlock => FetchError::Failed(ReadError::NotResident),
-        _ => read_failure(|| error.to_string()),
+    let failed = |error: io::Error| match error.kind() == io::ErrorKind::WouldBlock {
+        true => FetchError::Failed(ReadError::NotResident),
+        false => read_failure(|| error.to_string()),
     };
     let position = placeholder.range_in_object().start;
     let length = placeholder.records.batch.length as usize;

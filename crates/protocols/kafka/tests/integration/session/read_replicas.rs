@@ -64,7 +64,6 @@ fn connect_to_follower(software: &'static str) -> TestClient {
     let versions = ApiVersionsRequest {
         client_software_name: software.into(),
         client_software_version: "1".into(),
-        ..Default::default()
     };
     client.send(versions, 3).unwrap();
     client.response();
