@@ -67,6 +67,9 @@ class Node(Server):
 
     def pause(self):
         self.process.send_signal(signal.SIGSTOP)
+        # The other threads go on until one has been scheduled to take the signal.
+        if self.process.poll() is None:
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume(self):
         self.process.send_signal(signal.SIGCONT)
