@@ -164,8 +164,12 @@ impl Pipeline<'_> {
                     break;
                 }
             };
-            // The later objects must not be committed without this one.
-            result.inspect_err(|_| self.uploads.clear())?;
+            if let Err(error) = result {
+                // The later objects must not be committed without this one. The next epoch releases
+                // them as orphans, but finds only those whose upload has ended.
+                self.uploads.drain(..).for_each(|(request, _)| drop(request.wait()));
+                return Err(error);
+            }
 
             // Record that the object exists, which saves its test before an eviction.
             self.uploader.tier.lost().mark_not_lost(object.row.id);
