@@ -77,11 +77,13 @@ class Site(Server):
         wait_until(is_done, "all records are uploaded", 30)
 
     def await_catalog(self):
-        """Waits for a catalog that has all earlier changes, and kills the server."""
+        """Waits for a catalog that has all earlier changes in both of its copies, and kills the server."""
+        # The server completes this copy last.
+        manifests = "catalogs/*/*/copy/manifests/*Z"
         for _ in range(2):
-            before = set(self.store.glob("catalogs/*/*/manifests/*Z"))
+            before = set(self.store.glob(manifests))
             assert self.api.request("PUT", f"streams/s{os.urandom(4).hex()}", {})[0] == 201
-            wait_until(lambda old=before: set(self.store.glob("catalogs/*/*/manifests/*Z")) - old, "an upload")
+            wait_until(lambda old=before: set(self.store.glob(manifests)) - old, "an upload")
         self.kill()
 
     def command(self, *arguments):
