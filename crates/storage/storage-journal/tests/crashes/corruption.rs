@@ -237,7 +237,13 @@ fn flipped_bit_in_data_file_fails_startup_or_is_reported() {
     let mut rejected = 0;
     let mut reported = 0;
     let mut harmless = 0;
-    for seed in 0..4 {
+    for seed in 0..32 {
+        // Most flips hit dead bytes, and the layout of the files differs between runs. The seeds
+        // therefore continue until both other outcomes have been seen often enough.
+        if seed >= 4 && rejected > 20 && reported > 20 {
+            break;
+        }
+
         let (before, clean) = flushed_history(seed);
         let mut random = Random::new(seed.into());
         let names = before.sim.list("").expect("alive").into_iter();
