@@ -163,6 +163,9 @@ impl SharedState {
     /// Submits a write, and posts the event that `then` makes of its result to `worker`. A write
     /// that covers several scopes, such as a partition and the tables of the tenant, must name its
     /// `kind`.
+    ///
+    /// A durable write without operations completes after the earlier ones, except for those that wait
+    /// for the bucket. [`BucketStreams::end_waits`] makes it cover them too.
     pub(crate) fn submit_as(
         &self,
         kind: Option<CrossScopeWrite>,
@@ -197,17 +200,22 @@ impl SharedState {
 
         let events = self.events.clone();
         let resources = self.resources.clone();
-        self.engine.submit(
-            WriteBatch { ops, mode },
-            Box::new(move |result| {
-                if let Err(error) = &result
-                    && resources.on_write_error(error)
-                {
-                    events.post(0, BrokerEvent(LimitEvent::CheckStorageHealth.into()));
-                }
-                events.post(worker, BrokerEvent(then(result)));
-            }),
-        );
+        let done = Box::new(move |result: Result<Committed, SubmitError>| {
+            if let Err(error) = &result
+                && resources.on_write_error(error)
+            {
+                events.post(0, BrokerEvent(LimitEvent::CheckStorageHealth.into()));
+            }
+            events.post(worker, BrokerEvent(then(result)));
+        });
+
+        // Any client can cause a barrier, for example by reconnecting. It must neither wait for the
+        // uploads of other clients nor cancel them (ADR 176).
+        if ops.is_empty() && mode == WriteMode::Durable {
+            self.engine.sync_queued(done);
+        } else {
+            self.engine.submit(WriteBatch { ops, mode }, done);
+        }
     }
 
     /// Submits a write of rows that the data shards copy. A reply waits until they have applied it.

@@ -444,6 +444,11 @@ impl Engine for JournalEngine {
         }
     }
 
+    fn sync_queued(&self, done: CommitCallback) {
+        let barrier = WriteBatch { ops: Vec::new(), mode: storage::WriteMode::Durable };
+        self.writer.submit(barrier, done, Admission::Limited);
+    }
+
     fn load(&self, task: LoadTask) {
         if self.writer.is_inline() {
             storage::allow_blocking(task);

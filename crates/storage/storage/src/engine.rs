@@ -583,6 +583,12 @@ pub trait Engine: std::any::Any + Send + Sync + fmt::Debug {
     /// barrier for all of them. If it is durable, they stop waiting for the bucket (ADR 176).
     fn submit(&self, write: WriteBatch, done: CommitCallback);
 
+    /// Like a durable write without operations, but it overtakes the writes that wait for the bucket,
+    /// and does not end their wait.
+    fn sync_queued(&self, done: CommitCallback) {
+        self.submit(WriteBatch { ops: Vec::new(), mode: WriteMode::Durable }, done);
+    }
+
     /// Runs a task on a thread whose queries can block, so that they do not fail with
     /// [`ReadError::NotResident`]. The caller limits the number of its tasks. An engine without
     /// threads runs the task before this method returns.

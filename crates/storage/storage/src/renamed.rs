@@ -129,6 +129,7 @@ impl Engine for RenamingEngine {
     }
 
     delegate! {
+        fn sync_queued(done: CommitCallback);
         fn load(task: LoadTask);
         fn clock_ms() -> i64;
         fn applied_index() -> Option<u64>;

@@ -248,6 +248,7 @@ impl Engine for TenantEngine {
     delegate_log_methods!();
 
     delegate! {
+        fn sync_queued(done: CommitCallback);
         fn load(task: LoadTask);
         fn clock_ms() -> i64;
         fn lease_objects() -> Option<crate::staging::ObjectLease>;

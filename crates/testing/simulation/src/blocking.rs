@@ -231,6 +231,15 @@ impl Engine for TurnTakingEngine {
         });
     }
 
+    fn sync_queued(&self, done: CommitCallback) {
+        // A thread that takes turns can await only writes.
+        if CHANNELS.with_borrow(Option::is_some) {
+            self.submit(WriteBatch { ops: Vec::new(), mode: storage::WriteMode::Durable }, done);
+        } else {
+            self.inner.sync_queued(done);
+        }
+    }
+
     fn load(&self, task: LoadTask) {
         drop(self.loads.send(task));
     }

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Alter, BucketSupport, Durability, Reply, Request, RequestError, Retention, StreamDeclaration,
-    StreamRequest,
+    Alter, BucketSupport, Durability, PublishStage, Reply, Request, RequestError, Retention,
+    ShardRequest, StreamDeclaration, StreamRequest,
 };
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
@@ -148,6 +148,48 @@ fn publisher_that_changes_the_partition_of_the_default_stream_ends_the_waits() {
     assert_eq!(engine.pending_writes(), 2);
     ["b", "c", "d", "e"].into_iter().for_each(&mut publish);
     assert!(engine.pending_writes() > 6, "a barrier precedes the write to another partition");
+}
+
+/// Returns a broker in which a publish of `conn(2)` waits for the bucket. Later writes overtake it.
+fn with_waiting_publish(prepare: impl FnOnce(&mut TestBroker)) -> (TestBroker, Arc<FaultyEngine>) {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    declare_bucket_stream(&mut broker, "orders");
+    prepare(&mut broker);
+
+    engine.hold_writes(true);
+    broker.request(conn(2), Request::Publish(message("orders", "waiting", AtLeastOnce)));
+    assert_eq!(engine.pending_writes(), 1);
+    engine.hold_writes(false);
+    engine.take_ended_waits();
+    (broker, engine)
+}
+
+#[test]
+fn only_the_publisher_awaits_its_write_to_a_bucket_stream() {
+    let (mut broker, engine) = with_waiting_publish(|_| {});
+    let stored = || ShardRequest::AwaitPublishes(PublishStage::Stored);
+    let [own, other] = [2, 3].map(|number| broker.start(conn(number), stored()));
+    broker.run_until_idle();
+    assert!(matches!(broker.sink.replies.get(&other), Some(Reply::Done)));
+    assert!(!broker.sink.replies.contains_key(&own));
+    assert_eq!(engine.take_ended_waits(), 0);
+
+    engine.release_all();
+    broker.run_until_idle();
+    assert!(matches!(broker.sink.replies.get(&own), Some(Reply::Done)));
+}
+
+#[test]
+fn session_that_reconnects_and_subscribes_again_ends_no_wait() {
+    let connect = |broker: &mut TestBroker, number| {
+        broker.attach(conn(number), "device", false, 10);
+        broker.subscribe(conn(number), 1, "commands", true);
+        broker.detach(conn(number));
+    };
+    let (mut broker, engine) = with_waiting_publish(|broker| connect(broker, 3));
+    connect(&mut broker, 4);
+    assert_eq!(engine.take_ended_waits(), 0);
 }
 
 #[test]

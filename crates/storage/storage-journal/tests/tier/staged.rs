@@ -531,3 +531,22 @@ fn leased_object_that_arrives_after_its_download_or_its_deletion_is_deleted() {
     fixture.store.inner.set(&lease.objects[1].1, Some(content));
     fixture.crash().assert_cleans_up();
 }
+
+#[test]
+fn sync_of_the_queued_writes_neither_awaits_nor_cancels_an_upload() {
+    let fixture = Fixture::new(forced());
+    fixture.store.hold_uploads();
+    let waiting = fixture.submit(0..3);
+
+    let (sender, synced) = mpsc::channel();
+    fixture.node.journal.sync_queued(Box::new(move |result| drop(sender.send(result))));
+    synced.try_recv().unwrap().unwrap();
+    assert!(waiting.try_recv().is_err());
+
+    for (name, content, done) in fixture.store.take_uploads() {
+        fixture.store.inner.put(&name, content, done);
+    }
+    waiting.try_recv().unwrap().unwrap();
+    assert_eq!(fixture.routed(PayloadRoute::Conflict), 0);
+    assert_ne!(fixture.routed(PayloadRoute::Staged), 0);
+}

@@ -297,7 +297,8 @@ impl SessionHandler<'_> {
         self.link_to_connection(cx, id, conn);
 
         // A persisted session waits even for an empty write, so that the writes of its previous
-        // connection complete first. A replay continues the same connection.
+        // connection complete first. The drain covers those that wait for the bucket. A replay
+        // continues the same connection.
         let awaits_earlier_writes = is_persisted && !is_after_failover;
         if awaits_earlier_writes || !ops.is_empty() {
             // Reply on the connection's worker, or messages would overtake the reply.

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use storage::memory::MemoryEngine;
 use storage::{
     CommitCallback, Engine, EngineStats, Health, LogId, Offset, Op, ReadError, ReadLimits,
-    StoredBatch, SubmitError, WriteBatch,
+    StoredBatch, SubmitError, WriteBatch, WriteMode,
 };
 
 use crate::harness::memory;
@@ -29,6 +29,8 @@ pub struct FaultyEngine {
     read_hook: Mutex<Option<ReadHook>>,
     /// The number of batches read.
     batches_read: AtomicUsize,
+    /// The number of barriers that would end the waits for the bucket.
+    ended_waits: AtomicUsize,
 }
 
 /// A closure that runs after a read of the log has taken its snapshot and before it returns.
@@ -77,6 +79,11 @@ impl FaultyEngine {
     /// Returns the number of batches read since the last call.
     pub fn take_batches_read(&self) -> usize {
         self.batches_read.swap(0, Ordering::Relaxed)
+    }
+
+    /// Returns the number of barriers since the last call that would end the waits for the bucket.
+    pub fn take_ended_waits(&self) -> usize {
+        self.ended_waits.swap(0, Ordering::Relaxed)
     }
 
     /// Returns the number of held writes.
@@ -129,6 +136,14 @@ impl FaultyEngine {
         )
     }
 
+    fn hold_or_finish(&self, write: WriteBatch, done: CommitCallback) {
+        if self.holds_writes.load(Ordering::Relaxed) {
+            self.pending_writes.lock().unwrap().push_back(PendingWrite(write, done));
+        } else {
+            self.finish(write, done);
+        }
+    }
+
     fn finish(&self, write: WriteBatch, done: CommitCallback) {
         if self.poisoned.load(Ordering::Relaxed) {
             done(Err(SubmitError::Poisoned));
@@ -147,11 +162,14 @@ impl FaultyEngine {
 
 impl Engine for FaultyEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
-        if self.holds_writes.load(Ordering::Relaxed) {
-            self.pending_writes.lock().unwrap().push_back(PendingWrite(write, done));
-        } else {
-            self.finish(write, done);
+        if write.ops.is_empty() && write.mode == WriteMode::Durable {
+            self.ended_waits.fetch_add(1, Ordering::Relaxed);
         }
+        self.hold_or_finish(write, done);
+    }
+
+    fn sync_queued(&self, done: CommitCallback) {
+        self.hold_or_finish(WriteBatch { ops: Vec::new(), mode: WriteMode::Durable }, done);
     }
 
     fn read(

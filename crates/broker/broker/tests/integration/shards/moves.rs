@@ -11,6 +11,8 @@ use storage::{Engine, LogId};
 
 use super::cluster::{TestCluster, shard};
 use super::relay::{HOME, live};
+use crate::bucket_streams::bucket;
+use crate::harness::faulty_engine::FaultyEngine;
 use crate::harness::{TestBroker, TestConfig, conn, memory, message};
 use crate::publish::{append, describe, name};
 use crate::retention::{declaration, visible};
@@ -21,10 +23,14 @@ const NEW: usize = 2;
 
 /// Returns a cluster whose stream `t` has one record, on the home or on [`OLD`].
 fn filled(on: usize) -> TestCluster {
-    let engines: Vec<_> = (0..3).map(|_| Arc::new(memory()) as Arc<dyn Engine>).collect();
+    let engines = (0..3).map(|_| Arc::new(memory()) as Arc<dyn Engine>).collect();
+    filled_with(engines, on, Retention::default())
+}
+
+fn filled_with(engines: Vec<Arc<dyn Engine>>, on: usize, retention: Retention) -> TestCluster {
     let mut small = TestCluster::disconnected(engines[..=on].to_vec(), TestConfig::default);
     small.heal();
-    small.declare(declaration("t", "t", Retention::default()));
+    small.declare(declaration("t", "t", retention));
     produce(&mut small, on, "first");
     let mut cluster = TestCluster::disconnected(engines, TestConfig::default);
     cluster.heal();
@@ -78,6 +84,19 @@ fn partition_moves_and_returns_while_a_subscriber_gets_each_record_once() {
         assert_eq!(stored_records(&cluster, other), 0);
     }
     assert_eq!(cluster.kernels[HOME].take(conn(1)), expected[1..]);
+}
+
+#[test]
+fn move_of_a_bucket_stream_ends_the_waits_on_its_old_shard() {
+    for from in [HOME, OLD] {
+        let engines = [(); 3].map(|()| Arc::new(FaultyEngine::new()));
+        let shared = engines.iter().map(|engine| engine.clone() as Arc<dyn Engine>).collect();
+        let mut cluster = filled_with(shared, from, bucket(true));
+        engines[from].take_ended_waits();
+
+        cluster.request(HOME, conn(4), move_to(NEW));
+        assert_ne!(engines[from].take_ended_waits(), 0);
+    }
 }
 
 #[test]

@@ -8,7 +8,7 @@ use broker_api::RequestError;
 use bytes::Bytes;
 use catalog::{MovePhase, PartitionMove, Stream, StreamRow};
 use storage::removal_watch::RemovalWatch;
-use storage::{Engine, LogId, Op, PartRequest, ReadError, RetentionPolicy, WriteMode};
+use storage::{Engine, LogId, Op, PartRequest, ReadError, RetentionPolicy};
 
 use super::{stream_by_id, submit};
 use crate::broker::state::TenantState;
@@ -141,14 +141,15 @@ impl TenantState {
         self.tail_readers.reply_with_positions(cx, log, |_| true);
         shards.seals.set(log, Some(Seal::Frozen));
 
+        // The next write would overtake the appends that wait for the bucket.
+        cx.shared.bucket_streams.end_waits(&*cx.shared.engine);
+
         // The completion of an empty write shows that the earlier writes have committed.
         if shards.is_home() {
             return write(cx, caller, id, Vec::new(), None);
         }
 
-        // Another shard also stores the row that makes it drop the original after the move. Without
-        // the empty write, that row would overtake the appends that wait for the bucket.
-        cx.submit_detached(Vec::new(), WriteMode::Durable);
+        // Another shard also stores the row that makes it drop the original after the move.
         let ops = vec![Op::UseReserve, watch_op(id.stream, id.log, physical_log)];
         write(cx, caller, id, ops, None);
     }

@@ -38,7 +38,8 @@ impl TenantHandle {
         }
 
         self.submit_batch(cx.sink);
-        // The empty write completes after all earlier ones.
+        // The empty write completes after the earlier ones, unless they wait for the bucket.
+        // `on_publishes_stored` awaits those, but only if they belong to this connection.
         cx.submit(Vec::new(), WriteMode::Durable, cx.worker, move |result| match result {
             Ok(_) => RelayEvent::PublishesStored(reply_to, Box::new(stage)).into(),
             Err(error) => EventKind::Reply { reply_to, reply: Reply::Error(write_error(&error)) },
