@@ -135,6 +135,29 @@ fn write_to_a_bucket_stream_holds_no_other_message_of_its_publisher() {
 }
 
 #[test]
+fn held_message_follows_its_own_predecessor_and_not_a_later_write_to_a_bucket_stream() {
+    let engine = Arc::new(FaultyEngine::new());
+    let mut broker = TestBroker::on(engine.clone());
+    // The default stream shares its worker with one of these.
+    for name in ["first", "second"] {
+        declare_bucket_stream(&mut broker, name);
+    }
+    broker.subscribe(conn(3), 1, "live", false);
+
+    engine.hold_writes(true);
+    broker.request(conn(2), Request::Publish(message("live", "stored", AtLeastOnce)));
+    broker.request(conn(2), Request::Publish(message("live", "held", AtMostOnce)));
+    for subject in ["first", "second"] {
+        broker.request(conn(2), Request::Publish(message(subject, "staged", AtLeastOnce)));
+    }
+    assert_eq!(broker.take(conn(3)), [""; 0]);
+
+    engine.release_one();
+    broker.run_until_idle();
+    assert_eq!(broker.take(conn(3)), ["stored", "held"]);
+}
+
+#[test]
 fn publisher_that_changes_the_partition_of_the_default_stream_ends_the_waits() {
     let engine = Arc::new(FaultyEngine::new());
     let mut broker = with_support(engine.clone(), BucketSupport::Forced);

@@ -26,6 +26,8 @@ pub struct FaultyEngine {
     /// Writes are held until the test releases them.
     holds_writes: AtomicBool,
     pending_writes: Mutex<VecDeque<PendingWrite>>,
+    /// The appends that wait as if for their upload, or `None` while none has to.
+    staged_writes: Mutex<Option<Vec<PendingWrite>>>,
     read_hook: Mutex<Option<ReadHook>>,
     /// The number of batches read.
     batches_read: AtomicUsize,
@@ -69,6 +71,25 @@ impl FaultyEngine {
 
     pub fn hold_writes(&self, hold: bool) {
         self.holds_writes.store(hold, Ordering::Relaxed);
+    }
+
+    /// Lets the appends to bucket streams wait until a durable barrier or [`Self::end_staging`]. All
+    /// other writes overtake them.
+    pub fn begin_staging(&self) {
+        *self.staged_writes.lock().unwrap() = Some(Vec::new());
+    }
+
+    /// Completes the appends that wait for the bucket, and lets no later one wait.
+    pub fn end_staging(&self) {
+        let waiting = self.staged_writes.lock().unwrap().take();
+        for PendingWrite(write, done) in waiting.unwrap_or_default() {
+            self.finish(write, done);
+        }
+    }
+
+    fn appends_to_bucket_stream(&self, op: &Op) -> bool {
+        let Op::Append(append) = op else { return false };
+        self.inner.retention(append.log).is_some_and(|policy| policy.bucket_stream.is_some())
     }
 
     /// Runs `hook` during the next read of this log.
@@ -164,6 +185,13 @@ impl Engine for FaultyEngine {
     fn submit(&self, write: WriteBatch, done: CommitCallback) {
         if write.ops.is_empty() && write.mode == WriteMode::Durable {
             self.ended_waits.fetch_add(1, Ordering::Relaxed);
+            self.end_staging();
+        }
+
+        if let Some(waiting) = &mut *self.staged_writes.lock().unwrap()
+            && write.ops.iter().any(|op| self.appends_to_bucket_stream(op))
+        {
+            return waiting.push(PendingWrite(write, done));
         }
         self.hold_or_finish(write, done);
     }

@@ -194,6 +194,30 @@ fn write_at_any_step_is_stored_once_or_returned() {
 }
 
 #[test]
+fn move_includes_an_append_that_waits_for_the_bucket() {
+    for from in [HOME, OLD] {
+        let engines = [(); 3].map(|()| Arc::new(FaultyEngine::new()));
+        let shared = engines.iter().map(|engine| engine.clone() as Arc<dyn Engine>).collect();
+        let mut cluster = filled_with(shared, from, bucket(true));
+
+        let engine = &engines[from];
+        engine.begin_staging();
+        let request_id = cluster.kernels[from].start(conn(3), append(name("t"), &["second"]));
+        cluster.settle();
+        assert!(!cluster.kernels[from].sink.replies.contains_key(&request_id), "{from}");
+
+        cluster.request(HOME, conn(4), move_to(NEW));
+        // If the append still waits, its upload ends after the move.
+        engine.end_staging();
+        cluster.settle();
+
+        let reply = cluster.kernels[from].sink.replies.remove(&request_id);
+        assert!(matches!(reply, Some(Reply::Appended(_))), "{from} {reply:?}");
+        assert_eq!(visible(&mut cluster.kernels[NEW], "t"), ["first", "second"], "{from}");
+    }
+}
+
+#[test]
 fn detached_shards_keep_a_partition_if_one_has_stopped_at_an_earlier_step() {
     for (from, behind) in [(HOME, HOME), (OLD, HOME), (OLD, OLD), (OLD, NEW)] {
         for rounds in 0.. {
