@@ -15,13 +15,16 @@ pub(super) const HOUR: Duration = Duration::from_secs(3_600);
 pub(super) type Outcome = mpsc::Receiver<Result<Committed, SubmitError>>;
 type HeldUpload = (String, Bytes, ObjectCallback<()>);
 
-/// A store whose uploads of staged objects can hang, and that can refuse a single pack.
+/// A store whose uploads can hang, and that can refuse a single pack.
 #[derive(Clone, Default, derive_more::Debug)]
 pub(super) struct FaultyStore {
     pub(super) inner: SimStore,
-    /// The hanging uploads, or `None` while uploads complete at once.
+    /// The hanging uploads of staged objects, or `None` while those complete at once.
     #[debug(skip)]
     held: Arc<Mutex<Option<Vec<HeldUpload>>>>,
+    /// If present, it gets the uploads of packs, which hang until the test completes them.
+    #[debug(skip)]
+    held_packs: Arc<Mutex<Option<mpsc::Sender<HeldUpload>>>>,
     /// The number of packs that are stored before the one that is refused.
     packs_until_failure: Arc<Mutex<Option<u32>>>,
 }
@@ -39,6 +42,12 @@ impl FaultyStore {
 
 impl ObjectStore for FaultyStore {
     fn put(&self, name: &str, content: Bytes, done: ObjectCallback<()>) {
+        if name.ends_with(".pack")
+            && let Some(held) = &*self.held_packs.lock().unwrap()
+        {
+            return held.send((name.to_owned(), content, done)).unwrap();
+        }
+
         let mut remaining = self.packs_until_failure.lock().unwrap();
         if name.ends_with(".pack")
             && let Some(count) = *remaining
@@ -243,6 +252,29 @@ fn sizes_and_read_limits_count_the_real_batches() {
 }
 
 #[test]
+fn placeholders_in_the_wal_count_as_local_at_their_own_size() {
+    let fixture = Fixture::new(forced());
+    (0..4).for_each(|_| fixture.node.append(LOG, 20).unwrap());
+
+    let local = fixture.node.journal.stored_bytes()[&0].local;
+    assert!((1..80 * 800 / 10).contains(&local), "{local} bytes");
+}
+
+#[test]
+fn partial_read_continues_after_a_flushed_placeholder_without_live_records() {
+    let fixture = Fixture::new(forced());
+    for _ in 0..60 {
+        fixture.node.append(LOG, 5).unwrap();
+        fixture.node.journal.maintain();
+    }
+    fixture.node.commit(vec![Op::Delete { log: LOG, ranges: vec![5..10, 20..25] }]).unwrap();
+
+    // The wanted part ends before the last offset of its batch.
+    let batches = fixture.node.journal.read_part(LOG, 5..6, LIMITS).unwrap();
+    assert_eq!(batches[0].base, 10);
+}
+
+#[test]
 fn uncached_object_is_not_resident_and_its_outage_is_an_error() {
     let fixture = Fixture::new(forced());
     (0..2).for_each(|_| fixture.node.append(LOG, 5).unwrap());
@@ -313,6 +345,27 @@ fn writes_are_planned_after_their_uploads_and_in_order() {
     assert!(outcomes.iter().all(|outcome| outcome.try_recv().unwrap().is_ok()));
     assert_eq!(staged_rows(&fixture.node).len(), 2);
     fixture.crash().assert_has(0..10);
+}
+
+#[test]
+fn barrier_ends_the_wait_for_an_upload_only_if_it_is_durable() {
+    for (mode, route) in
+        [(WriteMode::Async, PayloadRoute::Staged), (WriteMode::Durable, PayloadRoute::Conflict)]
+    {
+        let fixture = Fixture::new(forced());
+        fixture.store.hold_uploads();
+        let append = fixture.submit(0..5);
+        let barrier = submit(&*fixture.node.journal, WriteBatch { ops: Vec::new(), mode });
+        let early_result = barrier.try_recv();
+        assert_eq!(early_result.is_ok(), mode == WriteMode::Durable);
+
+        for (name, content, done) in fixture.store.take_uploads() {
+            fixture.store.inner.put(&name, content, done);
+        }
+        append.try_recv().unwrap().unwrap();
+        early_result.or_else(|_| barrier.try_recv()).unwrap().unwrap();
+        assert!(fixture.routed(route) > 4_000, "{mode:?}");
+    }
 }
 
 #[test]
@@ -448,6 +501,33 @@ fn no_pack_is_committed_after_one_whose_upload_has_failed() {
     fixture.node.settle();
     let fixture = fixture.crash();
     fixture.assert_has(0..150);
+    fixture.assert_cleans_up();
+}
+
+#[test]
+fn step_that_fails_awaits_its_other_uploads_so_that_the_next_epoch_finds_them() {
+    let mut fixture = Fixture::new(forced());
+    (0..30).for_each(|_| fixture.node.append(LOG, 5).unwrap());
+    let store = &fixture.store;
+    let (sender, uploads) = mpsc::channel();
+    *store.held_packs.lock().unwrap() = Some(sender);
+
+    std::thread::scope(|scope| {
+        let step = scope.spawn(|| fixture.node.uploader.step());
+        let (_, _, refused) = uploads.recv().unwrap();
+        let running = uploads.recv().unwrap();
+        *store.held_packs.lock().unwrap() = None;
+        refused(Err(ObjectError::Unavailable("simulated failure".to_owned())));
+
+        // No event shows that the step waits. A busy machine can only hide a defect here.
+        std::thread::sleep(Duration::from_millis(100));
+        let has_waited = !step.is_finished();
+        for (name, content, done) in std::iter::once(running).chain(uploads) {
+            store.inner.put(&name, content, done);
+        }
+        step.join().unwrap().unwrap_err();
+        assert!(has_waited, "the step has ended before its uploads");
+    });
     fixture.assert_cleans_up();
 }
 
