@@ -456,3 +456,56 @@ impl<'a> Upload<'a> {
         self.requests.drain(..excess).try_for_each(PendingRequest::wait)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use storage::{LogId, Op, RetentionPolicy, WriteMode};
+    use storage_journal::objects::SimStore;
+    use storage_journal::sim::SimFs;
+    use storage_journal::tier::{StagingOptions, TierOptions};
+    use storage_journal::{JournalEngine, Options};
+
+    use super::*;
+    use crate::StoreOptions;
+    use crate::backup::commit;
+
+    /// Returns an engine with a bucket stream, and its tier. Its leases end at once.
+    fn with_bucket_stream() -> (Arc<JournalEngine>, &'static ObjectTier) {
+        let staging = StagingOptions { lease: Duration::ZERO, ..StagingOptions::default() };
+        let tier = TierOptions { new_namespace: 1, staging, ..TierOptions::default() };
+        let tier = &*Box::leak(Box::new(ObjectTier::new(Arc::new(SimStore::default()), tier)));
+        let options = Options { segment_bytes: 64 << 10, tier: Some(tier), ..Options::default() };
+        let journal = JournalEngine::open_inline(Arc::new(SimFs::new(1)), options).unwrap();
+
+        let log = LogId(1);
+        let policy = RetentionPolicy { bucket_stream: Some(1), ..RetentionPolicy::default() };
+        commit(&journal, Op::CreateLog { log, mode: WriteMode::Durable, first: 0 }).unwrap();
+        commit(&journal, Op::SetRetention { log, policy }).unwrap();
+        (Arc::new(journal), tier)
+    }
+
+    #[test]
+    fn backup_loses_no_object_when_a_lease_ends_unused() {
+        let (journal, tier) = with_bucket_stream();
+        let mut uploader = journal.uploader(journal.clone()).unwrap();
+        uploader.step().unwrap();
+        let lease = storage::Engine::lease_objects(&*journal).unwrap();
+
+        // The unused ids get their rows after the backup has begun.
+        let source = ShardSource::new(0, journal.clone(), Some(tier)).unwrap();
+        let pinned = PinnedShard { source, files: journal.pin_files() };
+        uploader.step().unwrap();
+        assert_eq!(ObjectRow::all(&*journal).unwrap().len(), lease.objects.len());
+
+        let directory = std::env::temp_dir().join(format!("backup-lease-{}", std::process::id()));
+        std::fs::create_dir_all(&directory).unwrap();
+        let url = format!("file://{}", directory.display());
+        let store = RemoteStore::open(&url, &StoreOptions::default()).unwrap();
+        let options = UploadOptions { is_full: true, damaged: HashSet::new() };
+        let copy = Repository::new(Arc::new(store)).upload(&pinned, &options, &|_| Ok(()));
+        std::fs::remove_dir_all(directory).unwrap();
+        assert_eq!(copy.unwrap().lost_objects, 0);
+    }
+}
