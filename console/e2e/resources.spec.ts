@@ -48,6 +48,18 @@ test("a view of a declared stream links to it", async ({ page, server, api }) =>
   await expect(button(page, "Create a stream")).toBeHidden();
 });
 
+test("a bucket stream shows its share in the bucket, and why the rest was replicated", async ({ page, api }) => {
+  await api("PUT", "/streams/orders", { partitions: 1 });
+  const stream = (await api("GET", "/streams/orders")) as object;
+  const json = { ...stream, bucket_bytes: { staged: 3072, small_batch: 1024, quiet: 0 }, bucket_percent: 75 };
+  await page.route("**/api/v1/streams/orders", (route) => route.fulfill({ json }));
+
+  await page.goto("/streams?name=orders");
+  await expect(page.getByText("75 % went to the bucket")).toBeVisible();
+  await expect(row(page, "Written to the bucket")).toContainText("3 KiB");
+  await expect(row(page, "Replicated")).toHaveText([/small batches.*1 KiB.*send batches/]);
+});
+
 test("an open transaction is listed and aborted", async ({ page, server }) => {
   await server.openTransaction("checkout");
   await page.goto("/transactions");
