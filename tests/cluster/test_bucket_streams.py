@@ -54,20 +54,14 @@ class BucketSite(Site):
 
     def stage(self):
         """Writes until `BYTES` more are staged, and proves that they are in no pack."""
-        first, wanted = self.writer.sent, self.routes()["staged"] + BYTES
-
-        def has_staged():
-            self.writer.write(BATCH_RECORDS)
-            return self.routes()["staged"] >= wanted
-
-        # On a busy machine, an upload can be so slow that its batch is replicated instead.
-        wait_until(has_staged, "the records are staged", SETTLE_TIMEOUT)
+        first = self.writer.sent
+        bucket_streams.await_staged(self.api, "events", BYTES, lambda: self.writer.write(BATCH_RECORDS))
         self.assert_only_staged(first)
 
     def assert_only_staged(self, first=0):
         """Asserts that no pack has a record from an offset on."""
         (unpacked,) = pending_uploads(self.cluster.running()[0], 1)
-        assert unpacked <= first
+        assert 0 <= unpacked <= first
         assert sum(node.metric(STAGED_BYTES) for node in self.cluster.running()) >= BYTES
 
     def check(self, node=None):
@@ -126,10 +120,12 @@ def proxy(stack, tmp_path):
 
 
 @pytest.fixture
-def start(stack, tmp_path):
+def start(stack, tmp_path, monkeypatch):
     """A function that starts a node in each zone. Without a proxy, the bucket is a directory."""
 
     def start_site(zones, more=None, proxy=None, **cluster_settings):
+        if not proxy:
+            monkeypatch.setenv(bucket_streams.PATIENT_STAGING, "1")
         store = tmp_path / "store"
         prefix, settings = proxy.settings() if proxy else (None, {"tier.url": f"file://{store}"})
         settings |= SETTINGS | {"backup.url": f"file://{tmp_path}/backups"} | (more or {})
@@ -252,8 +248,9 @@ def test_partition_moves_with_its_staged_records_and_leaves_none_behind(start):
 
     site.move(2)
     site.check()
-    site.writer.write(COUNT)
-    assert site.routes()["staged"] > 0
+    # The home learns the routes of another shard from its next report.
+    wait_until(lambda: site.routes()["staged"] == 0, "the new shard has reported")
+    bucket_streams.await_staged(site.api, "events", 1, lambda: site.writer.write(BATCH_RECORDS))
     site.node.kill()
     site.restart()
     site.check()

@@ -45,9 +45,9 @@ def upload(node, write):
 
 @pytest.mark.slow
 def test_batches_stay_in_the_zone_of_their_producer_and_survive_a_failover(cluster):
-    leader = cluster.settle()
-    assert leader is cluster.nodes[0]
-    _, by_client_id, by_address = cluster.nodes
+    leader, by_client_id, by_address = cluster.nodes
+    if cluster.settle() is not leader:
+        cluster.hand_over(leader)
     tasks.administrator(cluster.directory, leader)
     api = Api(leader, **tasks.ADMIN)
     bucket_streams.create(api, "events")

@@ -8,13 +8,15 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 from . import kafka, librdkafka, tier
-from .waiting import TIMEOUT, let_time_pass
+from .waiting import TIMEOUT, let_time_pass, wait_until
 
 # The size of the staged objects that packs have yet to replace. Only the leader of their shard counts them.
 STAGED_BYTES = "robust_storage_tier_staged_bytes"
 # A batch of this many records exceeds what a quiet stream replicates in a second, so even the first one is staged.
 BATCH_RECORDS = 24
 LARGE_BATCHES = {"batch.size": 1_000_000, "batch.num.messages": BATCH_RECORDS, "linger.ms": 100}
+# With this variable, a test build does not replicate a batch because a busy machine has delayed its upload.
+PATIENT_STAGING = "ROBUST_TEST_PATIENT_STAGING"
 
 
 def create(api, name, partitions=1, bucket=True):
@@ -31,6 +33,27 @@ def set_mode(api, name, bucket):
 def routes(api, name):
     """Returns the bytes of a stream that its current leader has staged, and has replicated for each reason."""
     return collections.Counter(api.get(f"streams/{name}").get("bucket_bytes") or {})
+
+
+def await_staged(api, name, size, write):
+    """Calls `write`, which must write more than a quiet stream may, until a stream has staged `size` more bytes.
+
+    A leader replicates the first writes if it has not yet reserved names for its objects, and all others for a second.
+    """
+    staged = routes(api, name)["staged"]
+    wanted = staged + size
+
+    def write_while_staged():
+        nonlocal staged
+        while staged < wanted:
+            write()
+            before, staged = staged, routes(api, name)["staged"]
+            if staged == before:
+                return False
+        return True
+
+    # Without the pause, the replicated batches would cause a flush, and then a pack with the staged ones.
+    wait_until(write_while_staged, f"the records of {name} are staged", 40, interval=0.5)
 
 
 def client_in(zone):

@@ -32,8 +32,17 @@ def large(number):
     return random.Random(number).randbytes(600 << 10)
 
 
+@contextlib.contextmanager
 def start(directory):
-    return contextlib.closing(Server(directory, more=to_toml({"tier.url": f"file://{directory}/objects"})))
+    """Starts a server that is ready to stage the next write."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv(bucket_streams.PATIENT_STAGING, "1")
+        server = Server(directory, more=to_toml({"tier.url": f"file://{directory}/objects"}))
+
+    with contextlib.closing(server):
+        bucket_streams.create(Api(server), "first")
+        bucket_streams.await_staged(Api(server), "first", 1, lambda: librdkafka.write(server, "first", large(0)))
+        yield server
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +132,9 @@ def test_queue_refers_to_a_staged_record_that_survives_a_crash_and_is_not_dumped
             for body in b"before", large(0), b"after":
                 channel.basic_publish("amq.topic", "jobs", body, pika.BasicProperties(delivery_mode=2))
         assert_staged(server, "jobs", [large(0)])
+        stream = Api(server).get("streams/jobs")
+        replicated = {route for route, size in stream["bucket_bytes"].items() if size} - {"staged"}
+        assert stream["bucket_percent"] == 99 and set(stream["bucket_advice"]) == replicated, stream
         shown = Ctl(tmp_path, server).run("stream", "show", "jobs")
         assert "bucket percent" in shown and "staged" in shown, shown
         server.kill()

@@ -40,6 +40,9 @@ const CACHE_FREE_BYTES_MAX: u64 = 8 << 30;
 const STAGED_BYTES_MAX: u64 = 1 << 30;
 /// The time for which tests collect the writes of one staged object.
 const FORCED_STAGING_DELAY: Duration = Duration::from_millis(2);
+/// The time for which a test build awaits the upload of a staged object if the environment variable
+/// `ROBUST_TEST_PATIENT_STAGING` is set. A busy machine then causes no replication.
+const PATIENT_STAGING_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An object store cannot be used. Contains a message for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -416,7 +419,11 @@ fn tier_options(
 /// cache. Packs are then built without downloads.
 fn staging_options(config: &Config, cache_bytes: u64) -> StagingOptions {
     let backlog_bytes_max = (cache_bytes / 2).min(STAGED_BYTES_MAX);
-    let options = StagingOptions { backlog_bytes_max, ..StagingOptions::default() };
+    let mut options = StagingOptions { backlog_bytes_max, ..StagingOptions::default() };
+    if cfg!(debug_assertions) && std::env::var_os("ROBUST_TEST_PATIENT_STAGING").is_some() {
+        options.timeout = PATIENT_STAGING_TIMEOUT;
+    }
+
     match super::bucket_support(config) {
         BucketSupport::Unavailable | BucketSupport::Optional => options,
         BucketSupport::Forced => StagingOptions {
