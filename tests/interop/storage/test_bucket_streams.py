@@ -3,6 +3,7 @@
 tests/cluster/test_bucket_streams.py has backups, recoveries, moves and the failures of the store.
 """
 
+import base64
 import contextlib
 import json
 import random
@@ -12,7 +13,7 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from harness import bucket_streams, kafka, librdkafka, tier
+from harness import bucket_streams, kafka, librdkafka, tasks, tier
 from harness.amqp import Consumer, connect
 from harness.api import Api
 from harness.ctl import Ctl
@@ -33,11 +34,11 @@ def large(number):
 
 
 @contextlib.contextmanager
-def start(directory):
+def start(directory, more=""):
     """Starts a server that is ready to stage the next write."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(bucket_streams.PATIENT_STAGING, "1")
-        server = Server(directory, more=to_toml({"tier.url": f"file://{directory}/objects"}))
+        server = Server(directory, more=to_toml({"tier.url": f"file://{directory}/objects"}) + more)
 
     with contextlib.closing(server):
         bucket_streams.create(Api(server), "first")
@@ -148,6 +149,29 @@ def test_queue_refers_to_a_staged_record_that_survives_a_crash_and_is_not_dumped
         with connect(server.address("amqp")) as connection:
             deliveries = Consumer(connection.channel(), "work").take(3)
         assert [delivery[-1] for delivery in deliveries] == [b"before", large(0), b"after"]
+
+
+def test_tenant_imports_a_staged_message_and_stages_its_own_copy(tmp_path):
+    exported = '[[export]]\nname = "orders"\nstream = "orders"\n'
+    imported = '[[import]]\nname = "orders"\ntenant = "billing"\nstream = "orders"\n'
+    with start(tmp_path, exported + imported) as server:
+        tasks.administrator(tmp_path, server)
+        exporter, importer = Api(server, **tasks.ADMIN), Api(server, **tasks.ADMIN)
+        assert exporter.request("PUT", "tenants/billing")[0] == 200
+        importer.headers["Tenant"] = "billing"
+        for api in exporter, importer:
+            bucket_streams.create(api, "orders")
+        wait_until(lambda: [item["state"] for item in exporter.all("imports")] == ["active"], "the import is active")
+
+        librdkafka.write(server, "orders", large(0))
+        wait_until(lambda: importer.get("streams/orders")["records"] == 1, "the importer has stored the message")
+        for api in exporter, importer:
+            assert bucket_streams.routes(api, "orders")["staged"] >= len(large(0))
+
+        server.kill_and_restart()
+        for api in exporter, importer:
+            (record,) = api.get("streams/orders/records?offset=0")["items"]
+            assert base64.b64decode(record["value"]["base64"]) == large(0)
 
 
 def test_shutdown_answers_the_writes_that_wait(tmp_path):
