@@ -153,6 +153,18 @@ impl LossCheck {
 }
 
 impl Peer {
+    /// Converts an append request to its message for the follower.
+    fn encode_append<C: Runtime>(&self, request: AppendEntriesRequest<C>) -> Request {
+        let needed_from = self.local.needed_from.load(Ordering::Relaxed);
+        Request::Append {
+            vote: request.vote.into(),
+            previous: request.prev_log_id.map(Into::into),
+            commit: request.leader_commit.map(Into::into),
+            entries: self.encode_entries(request.entries, needed_from),
+            needed_from,
+        }
+    }
+
     /// Queues an append request at once, and returns the future of the follower's answer. The
     /// future yields the last entry that matches on the follower, or its rejection of the entries.
     /// It also records the follower's report, and the time that the entries took.
@@ -177,16 +189,9 @@ impl Peer {
         let last = request.entries.last().map(|entry| entry.log_id);
         let loss_check = LossCheck::before_append(self, request.vote.leader_id, previous);
 
-        let needed_from = self.local.needed_from.load(Ordering::Relaxed);
-        let entries = self.encode_entries(request.entries, needed_from);
+        let message = self.encode_append(request);
         let sent = C::now();
-        let response = self.appends.call(Request::Append {
-            vote: request.vote.into(),
-            previous: request.prev_log_id.map(Into::into),
-            commit: request.leader_commit.map(Into::into),
-            entries,
-            needed_from,
-        });
+        let response = self.appends.call(message);
 
         let local = self.local.clone();
         let id = self.target.id;

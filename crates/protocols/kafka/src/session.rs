@@ -187,6 +187,16 @@ impl KafkaSession {
         i32::try_from(left).unwrap_or(i32::MAX)
     }
 
+    /// Keeps the first client id of the connection as its name.
+    #[inline]
+    fn note_client_id(&mut self, header: &RequestHeader) {
+        if self.client_id.is_empty()
+            && let Some(id) = header.client_id.as_ref().map(Text::as_str)
+        {
+            self.client_id = id[..id.floor_char_boundary(CLIENT_ID_BYTES_MAX)].into();
+        }
+    }
+
     /// Starts the handler of a request, and gives the request its position among the responses. A
     /// Produce request is also charged to the byte rate of its client id.
     fn start_request(&mut self, now: Now, frame: Bytes, out: &mut Outbox) -> Result<(), Close> {
@@ -194,11 +204,7 @@ impl KafkaSession {
         let bytes = frame.len();
         let header::SplitRequest { header, body } =
             RequestHeader::split(frame).map_err(violation)?;
-        if self.client_id.is_empty()
-            && let Some(id) = header.client_id.as_ref().map(Text::as_str)
-        {
-            self.client_id = id[..id.floor_char_boundary(CLIENT_ID_BYTES_MAX)].into();
-        }
+        self.note_client_id(&header);
 
         // There is no body if the API or its version is not supported.
         let Some((api, body)) = body else {

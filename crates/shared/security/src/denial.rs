@@ -134,6 +134,7 @@ impl Denial {
             Self::LoginRenewal { user, tenant } => {
                 Self::LoginRenewal { user: short(user), tenant: short(tenant) }
             }
+
             Self::ForeignInbox(filter) => Self::ForeignInbox(short(filter)),
             Self::InboxRoute(filter) => Self::InboxRoute(short(filter)),
             Self::AdminSubjects(filter) => Self::AdminSubjects(short(filter)),
@@ -141,6 +142,7 @@ impl Denial {
             Self::InternalDelivery(subject) => Self::InternalDelivery(short(subject)),
             Self::Tenant(name) => Self::Tenant(short(name)),
             Self::Operation(operation) => Self::Operation(short(operation)),
+
             Self::TooManyBindings(_)
             | Self::HiddenAlarms
             | Self::ServiceWithoutLogin

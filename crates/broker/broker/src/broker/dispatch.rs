@@ -38,8 +38,8 @@ use crate::request_context::RequestContext;
 use crate::retained::RetainedEvent;
 use crate::sessions::{SessionEvent, has_will};
 use crate::sharding::shards::HAS_SHARDS;
-use crate::streams::retention::submit_trims;
-use crate::streams::view_sweep::write_histories;
+use crate::streams::retention::{AgeTrim, submit_trims};
+use crate::streams::view_sweep::{ViewSweep, write_histories};
 use crate::streams::{StreamEvent, StreamTimer};
 
 /// Pending write bytes above which workers stop reading sockets. Engines accept at least twice as
@@ -834,16 +834,23 @@ impl TenantHandle {
                 self.broker.lock().stream_handler().finish_expiry(cx, *pass, is_deleted)
             }
             StreamEvent::Measure(measurement) => self.continue_measurement(cx, measurement),
-            StreamEvent::ViewsSwept(swept, ops) => {
-                let (sweep, trims) = *swept;
-                write_histories(cx, ops);
-                submit_trims(cx, trims);
-                self.broker.lock().view_sweep = Some(sweep);
-            }
+            StreamEvent::ViewsSwept(swept, ops) => self.on_views_swept(cx, *swept, ops),
             StreamEvent::Purge(purge) => self.continue_purge(cx, *purge),
             StreamEvent::Release(log) => self.release(cx, log),
             StreamEvent::ReleaseLoaded(log, step) => self.on_release_read(cx, log, step),
         }
+    }
+
+    /// Writes the histories and the trims of a page, and lets the sweep continue.
+    fn on_views_swept(
+        &self,
+        cx: &RequestContext<'_>,
+        (sweep, trims): (ViewSweep, Vec<AgeTrim>),
+        histories: Vec<storage::Op>,
+    ) {
+        write_histories(cx, histories);
+        submit_trims(cx, trims);
+        self.broker.lock().view_sweep = Some(sweep);
     }
 }
 

@@ -211,6 +211,7 @@ pub(crate) fn log_of(op: &Op) -> Option<LogId> {
         | Op::NoteSkipped { log, .. }
         | Op::Import { log, .. }
         | Op::PutEnd { log, .. } => Some(*log),
+
         Op::Cursor { name, log, .. } => {
             // A session's cursor belongs to the tenant. Its name is the 8-byte session id.
             let is_of_session = name.len() == size_of::<u64>();
@@ -221,6 +222,7 @@ pub(crate) fn log_of(op: &Op) -> Option<LogId> {
         | Op::UseReserve
         | Op::CountRemovals(_)
         | Op::Staged(_) => None,
+
         Op::Put { table, key, .. } | Op::Remove { table, key } => {
             if !PARTITION_TABLES.contains(table) {
                 return None;

@@ -311,6 +311,7 @@ fn describe_shard(
         health: health(&member.node),
         fault: fault(&member.node),
     };
+
     admin_api::ClusterShard {
         id: shard.id,
         active: shard.is_active,

@@ -49,6 +49,7 @@ pub(super) const fn detection_time(kind: AlarmKind) -> Option<Duration> {
         | AlarmKind::StoragePoisoned
         | AlarmKind::Certificate
         | AlarmKind::Clock => 5,
+
         // Clients and nodes must reconnect first, and services must load their state.
         AlarmKind::Memory
         | AlarmKind::SlowSyncs
@@ -62,6 +63,7 @@ pub(super) const fn detection_time(kind: AlarmKind) -> Option<Duration> {
         | AlarmKind::ClockSkew
         | AlarmKind::SiteSilent
         | AlarmKind::Silence => 30,
+
         // These causes must last for up to a minute, or are sampled less often.
         AlarmKind::Backlog
         | AlarmKind::SerialWork
@@ -77,6 +79,7 @@ pub(super) const fn detection_time(kind: AlarmKind) -> Option<Duration> {
         | AlarmKind::ReaderStalled
         | AlarmKind::NearLimit
         | AlarmKind::DeadLettersBlocked => 2 * 60,
+
         // These causes must last for up to ten minutes, or must occur again.
         AlarmKind::BackgroundDelay
         | AlarmKind::BackupFailed
@@ -84,6 +87,7 @@ pub(super) const fn detection_time(kind: AlarmKind) -> Option<Duration> {
         | AlarmKind::AgentFailing
         | AlarmKind::RuleDeadLetters
         | AlarmKind::RuleBacklog => 12 * 60,
+
         AlarmKind::UncleanStop
         | AlarmKind::RecordsLost
         | AlarmKind::SyncDrops

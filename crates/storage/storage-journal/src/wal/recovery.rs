@@ -162,22 +162,7 @@ pub(crate) fn open_as(
     let Some(newest) = chain.segments.last().cloned() else {
         // The data directory is new.
         let clocks = Clocks { engine_ms: wall_ms, wall_ms };
-        let header = first_header(uuids.uuid(), clocks);
-        let no_groups = &[];
-        let current = create(vfs.as_ref(), &pool, header, no_groups)?;
-        let older_segments = &[];
-        let durable_lsn = 0;
-        let wal = assemble_wal(
-            vfs,
-            pool,
-            options,
-            uuids,
-            older_segments,
-            current,
-            FIRST_GROUP,
-            durable_lsn,
-        );
-        return Ok((wal, clocks));
+        return Ok((create_wal(vfs, pool, options, uuids, clocks)?, clocks));
     };
 
     // Replay the proven groups in place: the closed segments, and then the start of the newest.
@@ -303,6 +288,23 @@ fn first_header(uuid: [u8; 16], clocks: Clocks) -> SegmentHeader {
         oldest: 1,
         is_replicated: false,
     }
+}
+
+/// Creates a WAL whose only segment has no groups.
+fn create_wal(
+    vfs: Arc<dyn Vfs>,
+    pool: Arc<SegmentPool>,
+    options: WalOptions,
+    mut uuids: Random,
+    clocks: Clocks,
+) -> Result<Wal, OpenError> {
+    let header = first_header(uuids.uuid(), clocks);
+    let no_groups = &[];
+    let current = create(vfs.as_ref(), &pool, header, no_groups)?;
+
+    let older_segments = &[];
+    let durable_lsn = 0;
+    Ok(assemble_wal(vfs, pool, options, uuids, older_segments, current, FIRST_GROUP, durable_lsn))
 }
 
 fn create(

@@ -256,6 +256,7 @@ fn depends_on(op: &Op, is_touched: impl Fn(ConflictKey<'_>) -> bool) -> bool {
             is_touched(ConflictKey::Log(append.log))
                 || append.targets.iter().any(|target| is_touched(ConflictKey::Log(target.queue)))
         }
+
         // Earlier appends to the log must be applied first.
         Op::CreateLog { log, .. }
         | Op::SetRetention { log, .. }
@@ -271,6 +272,7 @@ fn depends_on(op: &Op, is_touched: impl Fn(ConflictKey<'_>) -> bool) -> bool {
         Op::PutEnd { log, table, key } => {
             is_touched(ConflictKey::Log(*log)) || is_touched(ConflictKey::Row(table, key))
         }
+
         // The next operations may overtake appends. `Bounds` is touched only by writes that create
         // or drop the log, or change which of its offsets are visible.
         Op::Settle { queue: log, .. } | Op::Unpin { log, .. } => {
@@ -282,6 +284,7 @@ fn depends_on(op: &Op, is_touched: impl Fn(ConflictKey<'_>) -> bool) -> bool {
         Op::Cursor { name, log, .. } => {
             is_touched(ConflictKey::Bounds(*log)) || is_touched(ConflictKey::Cursor(name, *log))
         }
+
         Op::Put { table, key, .. } | Op::Remove { table, key } => {
             is_touched(ConflictKey::Row(table, key))
         }

@@ -21,6 +21,7 @@ define_routes!(list, show, put, remove, purge);
 fn view(cx: &ApiContext, queue: &QueueSummary) -> Queue {
     let declaration = &queue.status.declaration;
     let options = declaration.options();
+
     Queue {
         name: queue_name(&declaration.name),
         ready: queue.status.ready,
@@ -34,6 +35,7 @@ fn view(cx: &ApiContext, queue: &QueueSummary) -> Queue {
         unacked_bytes: queue.unacked_bytes,
         consumers: queue.status.consumers,
         clients: Vec::new(),
+
         durable: declaration.durable,
         exclusive: declaration.exclusive,
         auto_delete: declaration.auto_delete,
@@ -50,6 +52,7 @@ fn view(cx: &ApiContext, queue: &QueueSummary) -> Queue {
         dead_letter: options.failure_destination().as_ref().map(dead_letter_target),
         arguments: protocols::arguments_json(&declaration.arguments),
         policies: super::resource_policies::applied(cx, &Declare::Queue(declaration.clone())),
+
         memory_bytes: queue.memory_bytes as u64,
         message_stats: super::tenant::message_stats(&queue.meter),
         condition: reader_health(cx, &ConsumerKey::of_queue(&declaration.name)),

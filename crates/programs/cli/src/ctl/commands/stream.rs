@@ -203,6 +203,14 @@ const MOVES: &[Column] = &[
     text("problem"),
 ];
 
+/// Prints a stream with its partitions, and with the routes of its bytes if it is a bucket stream.
+fn print_stream(cx: &CommandContext, mut stream: Value) -> CliResult {
+    if cx.printer.is_table() {
+        list_routes(&mut stream);
+    }
+    cx.print_with_lists(stream, &[("partition_details", PARTITIONS), ("bucket_bytes", ROUTES)])
+}
+
 /// Turns the bytes of a bucket stream into the rows of [`ROUTES`], the largest first.
 fn list_routes(stream: &mut Value) {
     let Some(fields) = stream.as_object_mut() else { return };
@@ -253,14 +261,7 @@ impl StreamCommand {
                     Resource::new(["streams"]).with("internal", internal.then_some(true));
                 cx.list(&resource, part, COLUMNS)
             }
-            Self::Show { name } => {
-                let mut stream = cx.api.get(&resource_of(name))?;
-                if cx.printer.is_table() {
-                    list_routes(&mut stream);
-                }
-                let lists = [("partition_details", PARTITIONS), ("bucket_bytes", ROUTES)];
-                cx.print_with_lists(stream, &lists)
-            }
+            Self::Show { name } => print_stream(cx, cx.api.get(&resource_of(name))?),
             Self::Subjects { name } => {
                 cx.show_with(&Resource::new(["streams", name, "subjects"]), &[("items", SUBJECTS)])
             }
@@ -277,12 +278,8 @@ impl StreamCommand {
                     "durability": durability,
                     "settings": settings,
                 });
-                cx.change(
-                    Method::PUT,
-                    &resource_of(name),
-                    Some(&body),
-                    &format!("created stream {name}"),
-                )?;
+                let done = format!("created stream {name}");
+                cx.change(Method::PUT, &resource_of(name), Some(&body), &done)?;
                 note_missing_limit(cx, &body)
             }
             Self::CreateView { name, filter } => {
