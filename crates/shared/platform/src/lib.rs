@@ -61,6 +61,9 @@ dispatch! {
     fn allocate(file: &File, length: u64) -> io::Result<()>;
     /// Advises the system to drop a file from the page cache.
     fn evict_from_cache(file: &File);
+    /// Advises the system to write a part of a file to the disk, and waits for that. Unlike a sync, it
+    /// makes nothing durable, and so causes no commit of the file system's journal.
+    fn write_back(file: &File, position: u64, length: u64);
     /// Advises the system to start reading a part of a file into the page cache.
     fn prefetch(file: &File, position: u64, length: u64);
     /// Advises the system to read no more than is requested through this handle.

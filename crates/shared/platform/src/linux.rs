@@ -63,6 +63,17 @@ pub(crate) fn evict_from_cache(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }
 
+#[expect(unsafe_code, reason = "rustix has no wrapper for `sync_file_range`")]
+pub(crate) fn write_back(file: &File, position: u64, length: u64) {
+    use std::os::fd::AsRawFd;
+
+    let flags = libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
+    // SAFETY: the file is open, and the call accesses no memory. A failure is harmless.
+    unsafe {
+        libc::sync_file_range(file.as_raw_fd(), position.cast_signed(), length.cast_signed(), flags)
+    };
+}
+
 pub(crate) fn prefetch(file: &File, position: u64, length: u64) {
     // Without a length, the advice would apply to the rest of the file.
     if let Some(length) = NonZeroU64::new(length) {

@@ -24,6 +24,8 @@ pub(crate) fn allocate(file: &File, length: u64) -> io::Result<()> {
 
 pub(crate) fn evict_from_cache(_file: &File) {}
 
+pub(crate) fn write_back(_file: &File, _position: u64, _length: u64) {}
+
 pub(crate) fn prefetch(_file: &File, _position: u64, _length: u64) {}
 
 pub(crate) fn disable_read_ahead(_file: &File) {}

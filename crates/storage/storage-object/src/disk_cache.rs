@@ -2,7 +2,9 @@
 //!
 //! Each object has one sparse file, in which its blocks have their stored form and position. They
 //! thus keep their checksums or their encryption (`envelope`), and the reader verifies them. Only
-//! the index in memory knows which ranges are valid, so the files are never synced.
+//! the index in memory knows which ranges are valid, so the files are never synced. They are
+//! still written back soon and in portions. The kernel would otherwise write half a minute's worth at
+//! once, and every commit on that disk would wait for it.
 //!
 //! A file is deleted as a whole: when it has not been read for [`DiskCacheOptions::max_idle`], and,
 //! starting with the least recently read one, when the cache or the disk is too full.
@@ -27,6 +29,10 @@ const PAGE_BYTES: u64 = 4 << 10;
 const OBJECTS_MAX: usize = 65_536;
 /// The longest time between two checks of the free space.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two write-backs while the cache is being filled.
+const WRITE_BACK_INTERVAL: Duration = Duration::from_millis(100);
+/// The maximum number of ranges that wait for their write-back. The kernel writes further ones.
+const DIRTY_RANGES_MAX: usize = 4_096;
 /// The space that one failed write of an engine gets back.
 const RECLAIM_BYTES: u64 = 16 << 20;
 /// The time for which nothing is added after that, so that the engine can take the space.
@@ -110,6 +116,8 @@ struct Files {
     next_file: u64,
     /// The files whose deletion has failed. Nothing is added until it has succeeded.
     undeleted: Vec<u64>,
+    /// The ranges that have been added since the last write-back, with their files.
+    dirty: Vec<(u64, Range<u64>)>,
     paused_until: Option<Instant>,
     /// `true` while the thread runs that deletes idle files.
     has_sweeper: bool,
@@ -234,6 +242,9 @@ impl DiskCache {
             self.delete_file(&mut files, file);
             return;
         }
+        if files.dirty.len() < DIRTY_RANGES_MAX {
+            files.dirty.push((file, range.clone()));
+        }
 
         let mut index = lock(&self.index);
         let new = || (name.into(), Entry { file, ranges: Vec::new(), last_read: read_at });
@@ -328,6 +339,22 @@ impl DiskCache {
         files.has_sweeper
     }
 
+    /// Writes ranges to the disk, in portions for which a commit can wait. The rest is left to the
+    /// kernel if the disk is so slow that the next sweep would be late.
+    fn write_back(&self, dirty: Vec<(u64, Range<u64>)>) {
+        let deadline = Instant::now() + SWEEP_INTERVAL;
+        for (file, range) in dirty {
+            // The file can have been deleted since.
+            let Ok(file) = self.vfs.open(&file_name(file)) else { continue };
+            for start in range.clone().step_by(vfs::SYNC_BYTES as usize) {
+                if Instant::now() >= deadline {
+                    return;
+                }
+                file.write_back(start..range.end.min(start + vfs::SYNC_BYTES));
+            }
+        }
+    }
+
     /// Deletes the idle files, and those whose space the disk needs. Returns the time until the next
     /// sweep, or `None` if no file is left.
     fn sweep(&self, files: &mut Files, now: Instant) -> Option<Duration> {
@@ -358,12 +385,18 @@ fn run_sweeper(cache: &Weak<DiskCache>) {
         let mut files = lock(&cache.files);
         let Some(pause) = cache.sweep(&mut files, Instant::now()) else {
             files.has_sweeper = false;
+            files.dirty = Vec::new();
             return;
         };
 
+        let dirty = std::mem::take(&mut files.dirty);
         drop(files);
+        let next_at =
+            Instant::now() + if dirty.is_empty() { pause } else { pause.min(WRITE_BACK_INTERVAL) };
+        cache.write_back(dirty);
+
         drop(cache);
-        std::thread::sleep(pause);
+        std::thread::sleep(next_at.saturating_duration_since(Instant::now()));
     }
 }
 

@@ -240,6 +240,12 @@ pub trait VfsFile: Debug + Send + Sync {
     /// Advises the operating system to drop the file's clean pages from the page cache.
     fn evict_from_cache(&self) {}
 
+    /// Advises the operating system to write a range of bytes to the disk, and waits for that. The
+    /// bytes do not become durable.
+    fn write_back(&self, range: Range<u64>) {
+        let _ = range;
+    }
+
     /// Advises the operating system to start reading a range of bytes into the page cache.
     fn prefetch(&self, range: Range<u64>) {
         let _ = range;
@@ -251,7 +257,7 @@ pub trait VfsFile: Debug + Send + Sync {
 
 /// Background work syncs a file after this many bytes, so that a WAL fsync never waits for more. They
 /// take 16 ms on a cloud volume with 125 MiB/s.
-pub(crate) const SYNC_BYTES: u64 = 2 << 20;
+pub const SYNC_BYTES: u64 = 2 << 20;
 
 /// A lock that is held as long as the value lives.
 pub trait Lock: Debug + Send + Sync {}
@@ -599,6 +605,10 @@ impl VfsFile for RealFile {
 
     fn evict_from_cache(&self) {
         platform::evict_from_cache(&self.file);
+    }
+
+    fn write_back(&self, range: Range<u64>) {
+        platform::write_back(&self.file, range.start, range.end.saturating_sub(range.start));
     }
 
     fn prefetch(&self, range: Range<u64>) {
