@@ -37,7 +37,7 @@ const CACHE_FREE_PERCENT_MIN: u64 = 2;
 const CACHE_FREE_BYTES_MAX: u64 = 8 << 30;
 /// The most that one shard keeps in staged objects. It is four passes of the uploader, and leaves
 /// room in a large cache for the other shards.
-const STAGED_BYTES_MAX: u64 = 1 << 30;
+const STAGED_BYTES_MAX: u64 = 2 << 30;
 /// The time for which tests collect the writes of one staged object.
 const FORCED_STAGING_DELAY: Duration = Duration::from_millis(2);
 /// The time for which a test build awaits the upload of a staged object if the environment variable

@@ -24,8 +24,9 @@ use crate::tier::{ClosedObject, ObjectTier, PendingRange};
 
 /// The number of ids that one write reserves. They last for minutes, so a long step needs no more.
 const RESERVED_IDS: u32 = 4_096;
-/// The size of the staged objects that starts a pass, unless their limit is below four times this.
-const PASS_BYTES: u64 = 256 << 20;
+/// The size of the staged objects that starts a pass, unless their limit is below four times this. It
+/// gives about a hundred busy logs extents that need no merge.
+const PASS_BYTES: u64 = 512 << 20;
 /// The longest time for which a staged object waits for a pass, unless the tier has shorter limits.
 const PASS_DELAY: Duration = Duration::from_secs(60);
 
@@ -48,8 +49,11 @@ impl Passes {
 
         let options = &tier.options;
         let upload_delay = Duration::from_millis(options.upload_within_ms / 2);
-        let erasure_delay = options.erase_within_ms.map(|ms| Duration::from_millis(ms / 8));
-        let delay = PASS_DELAY.min(upload_delay).min(erasure_delay.unwrap_or(options.delete_delay));
+        let erasure_delay = Duration::from_millis(options.erase_within_ms.unwrap_or(u64::MAX) / 8);
+        // The cache on the disk drops an object that nobody has read for the deletion delay. The pass
+        // would then download each batch separately.
+        let cache_delay = options.delete_delay / 2;
+        let delay = PASS_DELAY.min(upload_delay).min(erasure_delay).min(cache_delay);
         let waited_ms = now_ms.abs_diff(*self.waiting_since_ms.get_or_insert(now_ms));
 
         let new = closed.iter().filter(|object| !self.attempted.contains(&object.id));
