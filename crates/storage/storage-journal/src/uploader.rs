@@ -56,6 +56,7 @@ use self::object::{BuiltObject, ObjectBuilder};
 use self::ownership::Claims;
 pub use self::ownership::{check_namespace, take_over_objects};
 pub(crate) use self::purge::purge_lost;
+use self::sharing::Holders;
 use self::staged::Passes;
 use crate::format::tier_rows::{
     self, Claim, ObjectExtent, ObjectRow, ObjectSource, TierEpoch, TierRowError,
@@ -144,6 +145,7 @@ pub struct Uploader {
     has_had_epoch: bool,
     passes: Passes,
     garbage: GarbageScan,
+    holders: Holders,
     merges: MergeScan,
     image: Option<ImageUploads>,
     /// See [`Claim::directory_id`].
@@ -180,6 +182,7 @@ impl Uploader {
             has_had_epoch: false,
             passes: Passes::default(),
             garbage: GarbageScan::default(),
+            holders: Holders::default(),
             merges: MergeScan::default(),
             image: None,
             directory_id: 0,
@@ -501,7 +504,7 @@ impl Uploader {
 
     /// Schedules the deletion of the listed objects that have no row and that no shard holds.
     fn release_orphans(
-        &self,
+        &mut self,
         epoch: TierEpoch,
         mut objects: BTreeMap<u64, ObjectInfo>,
         now_ms: i64,
@@ -509,7 +512,7 @@ impl Uploader {
         // A staged object of this leader can get its row at any time until it leaves the registry.
         objects.retain(|id, _| !self.tier.staged.contains(*id));
         objects.retain(|id, _| self.engine.get(tier_rows::OBJECTS, &id.to_be_bytes()).is_none());
-        let held = sharing::held_in(&*self.tier.store, epoch)?;
+        let held = self.holders.held_in(&*self.tier.store, epoch)?;
         objects.retain(|_, object| !held.contains(&object.name));
 
         // The delay protects an upload that the original of a copied directory has completed.
@@ -764,11 +767,7 @@ impl Uploader {
             return Ok(());
         }
 
-        // Staged objects are never shared, which saves a listing for each.
-        let (staged, packs): (Vec<_>, Vec<_>) =
-            rows.iter().cloned().partition(|row| row.source == ObjectSource::Staging);
-        let mut unshared = sharing::leave(&*self.tier.store, epoch, &packs)?;
-        unshared.extend(staged.iter().map(|row| row.object(epoch).name));
+        let unshared = self.holders.leave(&*self.tier.store, epoch, rows)?;
         self.delete(&unshared)?;
         let remove = |row: &ObjectRow| Op::Remove { table: tier_rows::OBJECTS, key: row.key() };
         Ok(self.commit(rows.iter().map(remove).collect())?)

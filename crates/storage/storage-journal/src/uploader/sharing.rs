@@ -24,7 +24,9 @@ use storage::{Engine, EvictedRecords, LogId, LogPart, Offset, Op, PartRequest};
 
 use super::object::failed;
 use super::{UploadError, commit};
-use crate::format::tier_rows::{self, Link, ObjectExtent, ObjectRow, TierEpoch, TierRowError};
+use crate::format::tier_rows::{
+    self, Link, ObjectExtent, ObjectRow, ObjectSource, TierEpoch, TierRowError,
+};
 use crate::objects::{ObjectError, ObjectInfo, ObjectStore, PendingRequest, request_each};
 use crate::read_state::{ReadState, object_extents};
 use crate::tier::lock;
@@ -33,6 +35,8 @@ use crate::wal::BatchLocation;
 const HOLDERS: &str = "holders/";
 /// The maximum number of objects in one part.
 const PART_OBJECTS: usize = 64;
+/// The number of names that one request of a listing returns on S3.
+const LISTING_PAGE_NAMES: usize = 1_000;
 
 fn marker(epoch: TierEpoch, row: &ObjectRow) -> String {
     format!("{HOLDERS}{}/{:032x}-{:016x}", row.object(epoch).name, epoch.namespace, row.id)
@@ -46,20 +50,58 @@ pub(super) fn put_holders<'a>(
     request_each(rows, |row, done| store.put(&marker(epoch, row), "-".into(), done)).map(drop)
 }
 
-/// Returns the names of the objects of a namespace that have a marker.
-pub(super) fn held_in(
-    store: &dyn ObjectStore,
-    epoch: TierEpoch,
-) -> Result<BTreeSet<String>, ObjectError> {
-    let directory = format!("{HOLDERS}{}", epoch.directory());
-    let markers = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
-    let held = markers.iter().filter_map(|it| it.name.strip_prefix(HOLDERS)?.rsplit_once('/'));
-    Ok(held.map(|(object, _)| object.to_owned()).collect())
+/// Finds the objects that have markers, with few listings.
+#[derive(Debug, Default)]
+pub(super) struct Holders {
+    /// The number of markers in the last listing of the namespace.
+    markers: usize,
 }
 
-/// Gives up the objects of released rows, and returns those that nobody else holds. Only the store
-/// can tell that, because a shard can have been rolled back to before an export.
-pub(super) fn leave(
+impl Holders {
+    /// Returns the names of the objects of a namespace that have a marker.
+    pub(super) fn held_in(
+        &mut self,
+        store: &dyn ObjectStore,
+        epoch: TierEpoch,
+    ) -> Result<BTreeSet<String>, ObjectError> {
+        let directory = format!("{HOLDERS}{}", epoch.directory());
+        let markers = PendingRequest::start(|done| store.list(&directory, done)).wait()?;
+        self.markers = markers.len();
+
+        let held = markers.iter().filter_map(|it| it.name.strip_prefix(HOLDERS)?.rsplit_once('/'));
+        Ok(held.map(|(object, _)| object.to_owned()).collect())
+    }
+
+    /// Gives up the objects of released rows, and returns those that nobody else holds. Only the
+    /// store can tell that, because a shard can have been rolled back to before an export.
+    pub(super) fn leave(
+        &mut self,
+        store: &dyn ObjectStore,
+        epoch: TierEpoch,
+        rows: &[ObjectRow],
+    ) -> Result<Vec<String>, ObjectError> {
+        // A listing costs as much as an upload. That of the namespace replaces one for each pack.
+        let is_pack = |row: &ObjectRow| row.source != ObjectSource::Staging;
+        let own_packs = rows.iter().filter(|row| is_pack(row) && row.link.is_none()).count();
+        let is_cheaper = self.markers / LISTING_PAGE_NAMES + 1 < own_packs;
+        let held = is_cheaper.then(|| self.held_in(store, epoch)).transpose()?;
+
+        let name = |row: &ObjectRow| row.object(epoch).name;
+        let can_have_marker = |row: &ObjectRow| {
+            row.link.is_some() || held.as_ref().is_none_or(|held| held.contains(&name(row)))
+        };
+        // Staged objects are never shared.
+        let (shared, unshared): (Vec<_>, Vec<_>) =
+            rows.iter().cloned().partition(|row| is_pack(row) && can_have_marker(row));
+
+        let mut names = leave_each(store, epoch, &shared)?;
+        names.extend(unshared.iter().map(name));
+        Ok(names)
+    }
+}
+
+/// Like [`Holders::leave`], with a listing of each object's markers.
+fn leave_each(
     store: &dyn ObjectStore,
     epoch: TierEpoch,
     rows: &[ObjectRow],
