@@ -109,7 +109,7 @@ impl Stager {
         sink: WriteSink,
     ) -> Option<Arc<Self>> {
         let tier = read_state.tier()?;
-        tier.staged.reset();
+        tier.staged.begin_leadership();
         if read_state.state().has_bucket_stream() {
             tier.want_staging();
         }
@@ -434,7 +434,9 @@ impl Stager {
 
     fn begin_close(&self) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
-        state.is_closed = true;
+        if !std::mem::replace(&mut state.is_closed, true) {
+            self.tier.staged.end_leadership();
+        }
         state.waiting.give_up_all(PayloadRoute::Conflict);
         if std::mem::take(&mut state.has_fault) {
             self.tier.staged.set_fault(None);

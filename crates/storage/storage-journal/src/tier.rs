@@ -316,7 +316,7 @@ impl ObjectTier {
             metric(
                 "tier_staged_bytes",
                 "Size of the staged objects of bucket streams that packs have yet to replace.",
-                self.staged.backlog_bytes(),
+                self.staged.led_bytes(),
             ),
             metric("tier_cache_bytes", "Size of the cache for objects.", self.cached_bytes()),
             metric(

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -86,6 +86,8 @@ pub(crate) struct StagedObjects {
     registry: Mutex<Registry>,
     /// `true` once the current leader has seen a bucket stream.
     is_wanted: AtomicBool,
+    /// The number of open stagers. That of a new leadership can precede the end of the old one.
+    stagers: AtomicUsize,
     /// The size of all objects in the registry.
     backlog_bytes: AtomicU64,
     /// The payload bytes of all leaderships, by their route.
@@ -173,10 +175,22 @@ impl ObjectTier {
 impl StagedObjects {
     /// Prepares for a new leadership. Another leader can have scheduled the deletion of the objects
     /// that an earlier one has leased.
-    pub(crate) fn reset(&self) {
+    pub(crate) fn begin_leadership(&self) {
+        self.stagers.fetch_add(1, Ordering::Relaxed);
         self.revoke_ids();
         self.set_fault(None);
         self.is_wanted.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn end_leadership(&self) {
+        let stagers = self.stagers.fetch_sub(1, Ordering::Relaxed);
+        assert!(stagers > 0, "a leadership ends once");
+    }
+
+    /// Returns the backlog for the metrics. A former leader has none, because its successor releases
+    /// the objects.
+    pub(super) fn led_bytes(&self) -> u64 {
+        if self.stagers.load(Ordering::Relaxed) > 0 { self.backlog_bytes() } else { 0 }
     }
 
     #[inline]
