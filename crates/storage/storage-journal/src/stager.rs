@@ -20,8 +20,8 @@ use hashbrown::HashMap;
 use storage::batch::BatchHeader;
 use storage::{
     Append, CommitCallback, DownloadCallback, DownloadedObject, LogId, ObjectLease, Op,
-    PayloadRoute, QuietStreams, RoutedBytes, StagedBatch, StagedRecords, StreamKey, SubmitError,
-    WriteBatch, WriteMode,
+    OutageBackoff, PayloadRoute, QuietStreams, RoutedBytes, StagedBatch, StagedRecords, StreamKey,
+    SubmitError, WriteBatch, WriteMode,
 };
 
 use self::draft::{Draft, encoded_batch, payload_bytes};
@@ -35,8 +35,6 @@ use crate::writer::queue::Admission;
 
 /// The number of objects in the lease of another node.
 const LEASED_OBJECTS: usize = 64;
-/// The content of a test upload.
-const TEST_CONTENT: Bytes = Bytes::from_static(b"test");
 
 /// Passes a write to the write queue. It can call the callback before it returns.
 pub(crate) type WriteSink = Box<dyn Fn(WriteBatch, CommitCallback, Admission) + Send + Sync>;
@@ -287,7 +285,7 @@ impl Stager {
         let is_test = draft.is_none();
         let draft: Draft = draft.unwrap_or_default();
         let (content, layout) = draft.encode(self.tier.options.staging.batch_bytes_min);
-        let content = if is_test { TEST_CONTENT } else { content };
+        let content = if is_test { OutageBackoff::TEST_CONTENT } else { content };
         if content.is_empty() {
             self.on_upload_ended(set, UploadOutcome::Unnecessary);
             return;

@@ -73,8 +73,8 @@ pub use read_memory::{
 pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use renamed::{LogAliases, RenamingEngine};
 pub use staging::{
-    DownloadCallback, DownloadedObject, ObjectLease, PayloadRoute, RoutedBytes, StagedBatch,
-    StagedRecords,
+    DownloadCallback, DownloadedObject, ObjectLease, OutageBackoff, PayloadRoute, RoutedBytes,
+    StagedBatch, StagedRecords,
 };
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

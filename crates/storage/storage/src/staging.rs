@@ -94,6 +94,43 @@ impl RoutedBytes {
     }
 }
 
+/// Paces the test uploads during an outage of the store, on a leader and on a producer's node.
+#[derive(Clone, Copy, Debug)]
+pub struct OutageBackoff {
+    retry_interval: Duration,
+    failures: u32,
+}
+
+impl OutageBackoff {
+    /// The content of a test upload.
+    pub const TEST_CONTENT: Bytes = Bytes::from_static(b"test");
+    /// The longest pause, in retry intervals.
+    const INTERVALS_MAX: u32 = 8;
+
+    /// Creates the state for a store that works. `retry_interval` is the first pause.
+    pub fn new(retry_interval: Duration) -> Self {
+        Self { retry_interval, failures: 0 }
+    }
+
+    /// Counts a failure, and returns the time until the next test.
+    pub fn next_pause(&mut self) -> Duration {
+        let intervals = 2_u32.saturating_pow(self.failures).min(Self::INTERVALS_MAX);
+        self.failures = self.failures.saturating_add(1);
+        self.retry_interval * intervals
+    }
+
+    /// Notes that an object with real batches has arrived in time. A test does not count, because a
+    /// store can pass it and still be too slow for those.
+    pub fn on_success(&mut self) {
+        self.failures = 0;
+    }
+
+    /// Returns the number of failures since the last success.
+    pub fn failures(&self) -> u32 {
+        self.failures
+    }
+}
+
 /// The right of another node to upload staged objects for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ObjectLease {

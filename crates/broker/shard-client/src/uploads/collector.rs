@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use storage::{QuietStreams, StreamKey};
+use storage::{OutageBackoff, QuietStreams, StreamKey};
 
 use super::object::{Progress, StagedObject};
 use super::store::{UploadOptions, UploadRoute, UploadStore, WakeWorker};
@@ -20,10 +20,6 @@ const LEASE_NAMES_MAX: usize = 256;
 const LEASE_MAX: Duration = Duration::from_secs(600);
 /// The pause after a request for a lease that was not granted, and before the first test upload.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest pause between two test uploads, in retry intervals.
-const RETRY_INTERVALS_MAX: u32 = 8;
-/// The content of a test upload.
-const TEST_CONTENT: Bytes = Bytes::from_static(b"test");
 
 #[derive(Debug)]
 struct LeasedName {
@@ -54,8 +50,8 @@ pub(crate) struct Collector {
     /// The newest object. It ends with the last request that waits for it.
     current: Weak<StagedObject>,
     outage: Option<Outage>,
-    /// The number of failures and tests since the leader has last downloaded an object.
-    failures: u32,
+    /// Each test counts as a failure, because nobody waits for its result.
+    backoff: OutageBackoff,
     has_reported_key: bool,
 }
 
@@ -70,7 +66,7 @@ impl Collector {
             request_at: None,
             current: Weak::new(),
             outage: None,
-            failures: 0,
+            backoff: OutageBackoff::new(RETRY_INTERVAL),
             has_reported_key: false,
         }
     }
@@ -129,18 +125,11 @@ impl Collector {
         if now >= outage.test_at
             && let Some(test) = self.open(now, now)
         {
-            test.add(now, &TEST_CONTENT, None);
+            test.add(now, &OutageBackoff::TEST_CONTENT, None);
             test.poll(now);
-            let test_at = now + self.options.timeout + self.next_pause();
+            let test_at = now + self.options.timeout + self.backoff.next_pause();
             self.outage = Some(Outage { test_at, last_test: Some(test) });
         }
-    }
-
-    /// Counts a failure or a test, and returns the time until the next test.
-    fn next_pause(&mut self) -> Duration {
-        let intervals = 2_u32.saturating_pow(self.failures).min(RETRY_INTERVALS_MAX);
-        self.failures = self.failures.saturating_add(1);
-        RETRY_INTERVAL * intervals
     }
 
     /// Returns `true` if the caller must request a lease. Call it only for traffic that is worth one.
@@ -190,7 +179,7 @@ impl Collector {
 
     /// Notes that the leader has downloaded an object in time.
     pub(crate) fn on_downloaded(&mut self) {
-        self.failures = 0;
+        self.backoff.on_success();
     }
 
     /// Begins an outage, unless there is one.
@@ -202,7 +191,7 @@ impl Collector {
             "failed to pass batches of bucket streams to node {leader} through the object store: \
              {error}; they are sent directly until a test upload succeeds"
         );
-        self.outage = Some(Outage { test_at: now + self.next_pause(), last_test: None });
+        self.outage = Some(Outage { test_at: now + self.backoff.next_pause(), last_test: None });
 
         // The leader may have revoked the lease. It grants no new one while it cannot use the store
         // itself, and this node then needs no tests.

@@ -11,14 +11,12 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use storage::{CommitCallback, LogId, Op, PayloadRoute, StagedRecords, WriteBatch};
+use storage::{CommitCallback, LogId, Op, OutageBackoff, PayloadRoute, StagedRecords, WriteBatch};
 
 use super::draft::{Draft, Layout, Slot};
 use crate::tier::{OpenObject, StagingOptions};
 use crate::writer::classify::ExactConflictSet;
 
-/// The longest pause between two test uploads, in retry intervals.
-const RETRY_INTERVALS_MAX: u32 = 8;
 /// The least retry interval. Without any, tests that fail at once would never let their caller go.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// The number of consecutive failures from which an outage is a fault of the tier.
@@ -160,21 +158,21 @@ pub(super) struct WaitingWrites {
     /// The memory of the writes in `sets`.
     bytes: usize,
     outage: Option<Outage>,
-    /// The number of failures since the last upload of real writes.
-    failures: u32,
+    backoff: OutageBackoff,
 }
 
 impl WaitingWrites {
     pub(super) fn new(options: StagingOptions, retry_interval: Duration, bytes_max: usize) -> Self {
+        let retry_interval = retry_interval.max(RETRY_INTERVAL_MIN);
         Self {
             options,
-            retry_interval: retry_interval.max(RETRY_INTERVAL_MIN),
+            retry_interval,
             bytes_max,
             sets: VecDeque::new(),
             next_number: 0,
             bytes: 0,
             outage: None,
-            failures: 0,
+            backoff: OutageBackoff::new(retry_interval),
         }
     }
 
@@ -189,7 +187,7 @@ impl WaitingWrites {
     /// Returns the error of an outage that is more than a single slow request.
     pub(super) fn lasting_error(&self) -> Option<&str> {
         let outage = self.outage.as_ref()?;
-        (self.failures >= FAULT_FAILURES_MIN).then_some(&outage.error)
+        (self.backoff.failures() >= FAULT_FAILURES_MIN).then_some(&outage.error)
     }
 
     /// Adds a write. Returns it if it need not wait; it must then follow [`Self::take_ready`].
@@ -320,9 +318,8 @@ impl WaitingWrites {
 
         match outcome {
             UploadOutcome::Stored(object, layout) => {
-                // A store can pass the small test, and still be too slow for real objects.
                 if !set.is_test() {
-                    self.failures = 0;
+                    self.backoff.on_success();
                 }
                 let object = Some((object, layout));
                 set.phase = Phase::Finished { object, reason: PayloadRoute::SmallBatch };
@@ -337,9 +334,7 @@ impl WaitingWrites {
     }
 
     fn begin_outage(&mut self, error: String, now: Instant) {
-        let intervals = 2_u32.saturating_pow(self.failures).min(RETRY_INTERVALS_MAX);
-        self.failures = self.failures.saturating_add(1);
-        self.outage = Some(Outage { error, test_at: now + self.retry_interval * intervals });
+        self.outage = Some(Outage { error, test_at: now + self.backoff.next_pause() });
 
         // The running uploads can still succeed in time.
         let sets = self.sets.iter_mut();
