@@ -27,7 +27,7 @@ const LEASING_OBJECTS_MAX: usize = 16_384;
 #[derive(Clone, Copy, Debug, smart_default::SmartDefault)]
 pub struct StagingOptions {
     /// The time for which writes are collected for one object.
-    #[default(Duration::from_millis(250))]
+    #[default(Duration::from_millis(225))]
     pub delay: Duration,
     /// The size at which an object is uploaded without further delay.
     #[default(8 << 20)]
