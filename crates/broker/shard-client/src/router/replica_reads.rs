@@ -38,6 +38,9 @@ const PROBE_WAIT_MS: u64 = 100;
 const PROBE_PERMIT_WAIT: Duration = Duration::from_millis(400);
 /// The time for which a fetch waits until the replicas have applied the indexes of its permits.
 const APPLY_WAIT: Duration = Duration::from_millis(100);
+/// The same for a fetch with a minimum size, as far as its own wait lasts. Its client prefers
+/// efficiency, and a fallback sends the next seconds of its records across zones.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The time for which a fetch waits for a reader thread, including its downloads.
 const LOAD_WAIT: Duration = Duration::from_secs(3);
 /// The time for which fetched records are summed up, before their leader is told of them.
@@ -235,11 +238,16 @@ impl ShardRouter {
     fn use_permits(&mut self, cx: &mut Context<'_>, fetch: FetchId, reply: Reply) {
         let (conn, id) = fetch;
         match (self.replica_reads.take(fetch), reply) {
-            (Some(Fetch::Permitting(read, _)), Reply::Read(outcomes))
+            (Some(Fetch::Permitting(read, deadline)), Reply::Read(outcomes))
                 if outcomes.iter().any(|outcome| outcome.permit().is_some()) =>
             {
+                let now = cx.now.instant;
+                let own_wait = deadline.saturating_duration_since(now).saturating_sub(PERMIT_WAIT);
+                let wait_max = if read.min_bytes > 1 { APPLY_WAIT_MAX } else { APPLY_WAIT };
+                let apply_by = now + own_wait.clamp(APPLY_WAIT, wait_max);
+
                 let read = Arc::new(PermittedRead { tenant: self.tenant(conn), read, outcomes });
-                self.read_replicas(cx, fetch, read, cx.now.instant + APPLY_WAIT);
+                self.read_replicas(cx, fetch, read, apply_by);
             }
             (Some(Fetch::Abandoned), _) => {}
             (_, reply) => self.paths.emit(cx, conn, Output::Reply(id, reply)),

@@ -115,6 +115,10 @@ impl Node {
 
     /// Starts a fetch of partitions from the offset 1.
     fn fetch(&mut self, id: u64, partitions: &[u32]) {
+        self.fetch_at_least(id, partitions, 0);
+    }
+
+    fn fetch_at_least(&mut self, id: u64, partitions: &[u32], min_bytes: usize) {
         let isolation = Isolation::Committed;
         let item = |&partition| ReadItem {
             stream: stream(),
@@ -125,7 +129,7 @@ impl Node {
         };
         let choice = ReplicaChoice { local: vec![SHARD], redirected: Vec::new() };
         let read = Read::immediate(partitions.iter().map(item).collect(), 9_000);
-        let read = Read { wait_ms: 5_000, replicas: Some(choice.into()), ..read };
+        let read = Read { wait_ms: 5_000, min_bytes, replicas: Some(choice.into()), ..read };
         self.fixture.request(Some(id), ReadRequest::Batches(read).into());
     }
 
@@ -209,6 +213,21 @@ fn follower_that_is_behind_delays_one_fetch_and_is_read_again_when_it_has_caught
     node.fetch(3, &[0]);
     node.permit(6, 4);
     assert_eq!(node.offsets(), [1, 2, 3]);
+}
+
+#[test]
+fn fetch_with_a_minimum_size_waits_for_the_follower_until_its_own_wait_ends() {
+    for (permit_after_ms, apply_wait_ms) in [(0, 1_000), (4_500, 500), (5_000, 100)] {
+        let mut node = Node::new();
+        node.fetch_at_least(1, &[0], 2_000);
+        (0..permit_after_ms / 100).for_each(|_| node.fixture.advance(100));
+        node.permit(6, 4);
+
+        (1..apply_wait_ms / 100).for_each(|_| node.fixture.advance(100));
+        assert_eq!(node.replicas.fallbacks(Fallback::Behind), 0, "after {permit_after_ms} ms");
+        node.fixture.advance(100);
+        node.assert_falls_back(Fallback::Behind);
+    }
 }
 
 #[test]
