@@ -21,7 +21,7 @@ use storage::batch::BatchHeader;
 use storage::{
     Append, CommitCallback, DownloadCallback, DownloadedObject, LogId, ObjectLease, Op,
     OutageBackoff, PayloadRoute, QuietStreams, RoutedBytes, StagedBatch, StagedRecords, StreamKey,
-    SubmitError, WriteBatch, WriteMode,
+    SubmitError, WAITING_BACKLOG_BYTES_MAX, WriteBatch, WriteMode,
 };
 
 use self::draft::{Draft, encoded_batch, payload_bytes};
@@ -90,7 +90,7 @@ pub(crate) struct Stager {
     mode: StagerMode,
     #[debug(skip)]
     sink: WriteSink,
-    /// The memory limit of the waiting writes.
+    /// The memory limit of the write queue.
     bytes_max: usize,
     /// It is held while waiting writes go to the sink, so that no other write overtakes them.
     state: Mutex<State>,
@@ -113,8 +113,9 @@ impl Stager {
         }
 
         let options = tier.options.staging;
+        let waiting_bytes_max = bytes_max.min(bytes_max / 2 + WAITING_BACKLOG_BYTES_MAX as usize);
         let state = State {
-            waiting: WaitingWrites::new(options, tier.options.retry_interval, bytes_max),
+            waiting: WaitingWrites::new(options, tier.options.retry_interval, waiting_bytes_max),
             quiet: QuietStreams::new(options.quiet_bytes_per_second),
             remote_objects: Vec::new(),
             routed: HashMap::new(),
@@ -361,8 +362,8 @@ impl Stager {
         }
     }
 
-    /// Returns the bytes of the waiting writes that count as a backlog of the engine. The first half
-    /// of their limit does not, because that would pause the clients of ordinary streams too.
+    /// Returns the bytes of the waiting writes that count as a backlog of the engine. They can use
+    /// half of the queue's limit without that, so that the backlog never pauses ordinary streams.
     pub(crate) fn excess_bytes(&self) -> u64 {
         self.waiting_bytes.load(Ordering::Relaxed).saturating_sub(self.bytes_max as u64 / 2)
     }

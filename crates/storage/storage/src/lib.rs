@@ -74,7 +74,7 @@ pub use removals::{RemovalCounters, RemovalCounts, RemovalReason};
 pub use renamed::{LogAliases, RenamingEngine};
 pub use staging::{
     DownloadCallback, DownloadedObject, ObjectLease, OutageBackoff, PayloadRoute, RoutedBytes,
-    StagedBatch, StagedRecords,
+    StagedBatch, StagedRecords, WAITING_BACKLOG_BYTES_MAX,
 };
 pub use tenant::TenantEngine;
 pub use transaction::{BatchKind, Isolation, ProducerStatus};

@@ -8,6 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+/// The most that the writes which wait for the bucket add to
+/// [`Engine::pending_bytes`](crate::Engine::pending_bytes). Further writes are replicated.
+pub const WAITING_BACKLOG_BYTES_MAX: u64 = 14 << 20;
+
 /// The place of a batch in a staged object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StagedBatch {

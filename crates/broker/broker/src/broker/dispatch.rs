@@ -45,6 +45,8 @@ use crate::streams::{StreamEvent, StreamTimer};
 /// Pending write bytes above which workers stop reading sockets. Engines accept at least twice as
 /// much, so that requests that were already read are not rejected.
 const CONGESTED_BYTES: u64 = 16 << 20;
+// The clients of ordinary streams must never wait for the bucket.
+const _: () = assert!(storage::WAITING_BACKLOG_BYTES_MAX < CONGESTED_BYTES);
 /// Bytes of messages held behind their publishers' writes above which a worker stops reading
 /// sockets.
 const HELD_BYTES_MAX: usize = 4 << 20;

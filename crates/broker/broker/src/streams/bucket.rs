@@ -21,6 +21,7 @@ const IN_FLIGHT_SHARE: u64 = 12;
 /// The backlog of the engine that suspends these producers too, because several tenants share it. It is
 /// above the size of one staged object, and below that at which the workers stop reading all sockets.
 const BACKLOG_BYTES_MAX: u64 = 12 << 20;
+const _: () = assert!(BACKLOG_BYTES_MAX < storage::WAITING_BACKLOG_BYTES_MAX);
 /// A payload is in memory for its delivery, and once more in its staged object.
 const PAYLOAD_COPIES: u64 = 2;
 

@@ -369,6 +369,25 @@ fn barrier_ends_the_wait_for_an_upload_only_if_it_is_durable() {
 }
 
 #[test]
+fn waiting_writes_are_replicated_before_their_backlog_stops_other_clients() {
+    let fixture = Fixture::new(StagingOptions { backlog_bytes_max: u64::MAX, ..forced() });
+    fixture.store.hold_uploads();
+
+    let mut backlog_max = 0;
+    for first in (0..100_000).step_by(1_000) {
+        fixture.submit(first..first + 1_000);
+        if fixture.routed(PayloadRoute::Memory) > 0 {
+            break;
+        }
+        backlog_max = fixture.node.journal.pending_bytes();
+    }
+    assert!(
+        (12 << 20..=storage::WAITING_BACKLOG_BYTES_MAX).contains(&backlog_max),
+        "{backlog_max}"
+    );
+}
+
+#[test]
 fn object_of_a_write_that_a_crash_has_interrupted_is_deleted() {
     let fixture = Fixture::new(forced());
     fixture.node.append(LOG, 5).unwrap();
