@@ -27,6 +27,8 @@ pub(super) struct FaultyStore {
     held_packs: Arc<Mutex<Option<mpsc::Sender<HeldUpload>>>>,
     /// The number of packs that are stored before the one that is refused.
     packs_until_failure: Arc<Mutex<Option<u32>>>,
+    /// The directory of each listing.
+    listings: Arc<Mutex<Vec<String>>>,
 }
 
 impl FaultyStore {
@@ -76,6 +78,7 @@ impl ObjectStore for FaultyStore {
     }
 
     fn list(&self, directory: &str, done: ObjectCallback<Vec<ObjectInfo>>) {
+        self.listings.lock().unwrap().push(directory.to_owned());
         self.inner.list(directory, done);
     }
 }
@@ -232,6 +235,20 @@ fn records_are_read_from_staged_objects_then_from_packs_and_never_reach_the_disk
     let fixture = fixture.crash();
     fixture.assert_has(0..300);
     fixture.assert_cleans_up();
+}
+
+#[test]
+fn deleted_packs_share_one_listing_of_their_holders() {
+    let mut fixture = Fixture::new(forced());
+    (0..60).for_each(|_| fixture.node.append(LOG, 5).unwrap());
+    fixture.node.settle();
+    assert!(fixture.objects().len() >= 5);
+
+    let listings = fixture.store.listings.clone();
+    listings.lock().unwrap().clear();
+    fixture.assert_cleans_up();
+    let listings = listings.lock().unwrap();
+    assert_eq!(listings.iter().filter(|it| it.starts_with("holders/")).count(), 1, "{listings:?}");
 }
 
 #[test]
