@@ -17,8 +17,9 @@ modes      100 changes of the mode under an idempotent and a transactional produ
 replica    The bytes that an empty node receives and downloads to become a replica.
 deletion   The payloads that stay in the bucket after the streams of all rows are deleted.
 
-`tier.delete_delay` is only 10 s, so that the deletions happen within the run. That raises the price, because a leader
-checks its claim four times per delay. All rows take about ten minutes.
+`tier.delete_delay` is only 30 s, so that the deletions happen within the run. That raises the price, because a leader
+checks its claim four times per delay. A shorter delay would also start the packs earlier than the default does. All rows
+take about twelve minutes.
 
 At 32 MiB/s, SeaweedFS alone needs almost a core. If the routes show `slow_store` without a fault, the machine is too
 small, and `--store memory` lets the proxy keep the objects itself.
@@ -55,7 +56,7 @@ ROWS = ("price", "crossings", "delay", "neighbors", "faults", "modes", "replica"
 MIB, GIB = 1 << 20, 1 << 30
 # In dollars per request. Deletions are free.
 PRICES = {"put": 5e-6, "list": 5e-6, "get": 0.4e-6, "head": 0.4e-6}
-SETTINGS = {"tier.delete_delay": "10s", "tier.max_disk_percent": 100}
+SETTINGS = {"tier.delete_delay": "30s", "tier.max_disk_percent": 100}
 # The settings that docs/guides/storage/bucket-streams.md recommends, and librdkafka's default number of records.
 GUIDE = {"batch.size": 1_000_000, "linger.ms": 50, "batch.num.messages": 10_000}
 # A load that stays below this share of its rate has not measured what its target is about.
@@ -64,7 +65,7 @@ WARM_UP_SECONDS = 3
 # A group needs this time to join, to find its replica and to catch up.
 GROUP_WARM_UP_SECONDS = 8
 # The objects of a deleted stream must be gone after this time.
-DELETION_SECONDS = 60
+DELETION_SECONDS = 90
 NEIGHBOR_ROUNDS = 3
 TIER_ALARM = 'robust_alarm{alarm="object_tier"}'
 RECEIVED_BYTES = (
