@@ -165,9 +165,8 @@ impl Pipeline<'_> {
                 }
             };
             if let Err(error) = result {
-                // The later objects must not be committed without this one. The next epoch releases
-                // them as orphans, but finds only those whose upload has ended.
-                self.uploads.drain(..).for_each(|(request, _)| drop(request.wait()));
+                // The later objects must not be committed without this one.
+                self.abandon_uploads();
                 return Err(error);
             }
 
@@ -176,6 +175,12 @@ impl Pipeline<'_> {
             self.stored.push_back(object);
         }
         Ok(())
+    }
+
+    /// Waits for the running uploads, and forgets them. The next epoch releases their objects as
+    /// orphans, but finds only those whose upload has ended.
+    fn abandon_uploads(&mut self) {
+        self.uploads.drain(..).for_each(|(request, _)| drop(request.wait()));
     }
 
     /// Starts the write of the stored objects, unless the previous one is still running.
@@ -221,7 +226,7 @@ impl Pipeline<'_> {
         if let Err(error) = result {
             // The next epoch releases these objects.
             self.stored.clear();
-            self.uploads.clear();
+            self.abandon_uploads();
             return Err(error);
         }
 
