@@ -27,9 +27,9 @@ COUNT = 4 * BATCH_RECORDS
 BYTES = COUNT * tier.RECORD_BYTES
 # With the default delays, a staged object waits a minute for its pack.
 SETTINGS = {"storage.segment_bytes": "1MiB", "tier.max_disk_percent": 100}
-# With these, it waits an eighth of this time.
 ERASURE_SECONDS = 80
-ERASING = {"tier.delete_delay": "2s"} | {f"{part}.erase_within": f"{ERASURE_SECONDS}s" for part in ("tier", "storage")}
+# With these, it waits half of the deletion delay.
+ERASING = {"tier.delete_delay": "16s"} | {f"{part}.erase_within": f"{ERASURE_SECONDS}s" for part in ("tier", "storage")}
 ALARM = 'robust_alarm{alarm="object_tier"}'
 
 
@@ -338,7 +338,8 @@ def test_quota_of_a_tenant_counts_the_size_of_its_staged_records(start):
 
 @pytest.mark.slow
 def test_uploads_of_a_killed_leader_leave_no_orphan(start, proxy):
-    site = start("abc", ERASING, proxy, election_timeout="1s")
+    # A new leader looks for orphans again after ten deletion delays.
+    site = start("abc", ERASING | {"tier.delete_delay": "8s"}, proxy, election_timeout="1s")
     site.stage()
 
     def payloads():
@@ -362,7 +363,7 @@ def test_uploads_of_a_killed_leader_leave_no_orphan(start, proxy):
     orphans = set(uploads())
     wait_until(lambda: orphans <= payloads(), "the uploads have arrived")
 
-    wait_until(lambda: orphans.isdisjoint(payloads()), "the orphans are deleted", 60, interval=1)
+    wait_until(lambda: orphans.isdisjoint(payloads()), "the orphans are deleted", 140, interval=1)
     site.check()
     assert site.api.request("DELETE", "streams/events")[0] == 204
     wait_until(lambda: not payloads(), "the bucket has no payload", 60, interval=1)
