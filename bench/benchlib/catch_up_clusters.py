@@ -74,12 +74,11 @@ class Robust:
         self.topic = stack.enter_context(contextlib.closing(Topic(bootstrap(*self.nodes), "events")))
         self.data_bytes = self.fill(DATA_BYTES * scale)
 
-    @staticmethod
-    def start_tier(stack, directory, scale):
+    def start_tier(self, stack, directory, scale):
         """Starts an object store on the bridge, so that a node reads it over its link. Returns the nodes' settings."""
         directory.mkdir()
-        s3 = stack.enter_context(contextlib.closing(S3(directory, volume_mib=1024, host=BRIDGE_HOST)))
-        return s3.settings()[1] | {
+        self.s3 = stack.enter_context(contextlib.closing(S3(directory, volume_mib=1024, host=BRIDGE_HOST)))
+        return self.s3.settings()[1] | {
             # The producers write a tenth of the data in this time.
             "tier.upload_within": f"{max(round(30 * scale), 2)}s",
             # Retention, and not eviction, decides how full the disks are.

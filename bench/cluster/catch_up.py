@@ -308,13 +308,14 @@ class Benchmark:
         node = stop_follower(site)
         node.wipe()
 
-        def intended_share():
-            share = site.uploaded_share()
-            return TIER_SHARE - 0.02 <= share <= TIER_SHARE + 0.01 and share
-
         with site.topic.producing(WRITE_RATE):
-            # The share falls with the writes and rises with each upload.
-            share = wait_until(intended_share, f"the tier has {TIER_SHARE:.0%} of the data", 180, POLL_INTERVAL)
+            wait_until(lambda: site.uploaded_share() > TIER_SHARE, "the uploads have caught up", 180, POLL_INTERVAL)
+            # The uploader keeps the share higher than that, so the store pauses while the producer writes.
+            site.s3.pause()
+            wait_until(lambda: site.uploaded_share() <= TIER_SHARE, "the share has fallen", 180, POLL_INTERVAL)
+            share = site.uploaded_share()
+            site.s3.resume()
+
             transfer = Transfer(site.data_bytes, [], conditions=[disk_finding(site)])
             start_behind_link(site, node, transfer)
             catch_up(site, node, transfer, time_limit(site.data_bytes / 3))
