@@ -1,4 +1,4 @@
-//! Compresses the publishes and deliveries on a shard connection to another zone.
+//! Compresses the publishes, fetches and deliveries on a shard connection to another zone.
 //!
 //! The sender marks each frame with messages when it queues it. At the end of an iteration, it
 //! replaces blocks of whole frames with one [`Target::COMPRESSED`] frame each. A frame that is not
@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use broker_api::{Reply, Request, WriteRequest};
+use broker_api::{ReadRequest, Reply, Request, WriteRequest};
 use storage::compression::block::Backoff;
 use storage::compression::transit::{self, BLOCK_BYTES_MAX, Selection};
 
@@ -25,11 +25,12 @@ pub(crate) const DIRECT_FRAMING_BYTES: usize = 60;
 
 const _: () = assert!(BLOCK_BYTES_MAX <= FRAME_BYTES_MAX);
 
-/// Returns `true` for a request that has messages and no credentials.
+/// Returns `true` for a request that has messages or many partitions, and no credentials.
 pub(crate) fn is_compressible_request(request: &Request) -> bool {
     matches!(
         request,
         Request::Publish(_)
+            | Request::Read(ReadRequest::Batches(_))
             | Request::Write(
                 WriteRequest::PublishAtomic(_) | WriteRequest::Append(_) | WriteRequest::Records(_)
             )

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AccessRequest, Authenticate, ConnId, Credentials, Now, Reply, Request, RequestId, Secret,
-    ShardId,
+    AccessRequest, Authenticate, ConnId, Credentials, Isolation, Now, Read, ReadItem, ReadRequest,
+    Reply, Request, RequestId, Secret, ShardId, StreamRef,
 };
 use bytes::Bytes;
 use storage::compression::block::Backoff;
@@ -81,6 +81,20 @@ fn login_between_publishes_is_not_compressed() {
     // The publishes contain the first token.
     assert_eq!(size_with("xxxxxxxxxxxxxxxxxxxx"), size_with("q8Zr2LmX0vTb5KcW9yHd"));
     assert!(size_with("") < 1_000);
+}
+
+#[test]
+fn fetch_of_many_partitions_is_compressed() {
+    let item = |partition| ReadItem {
+        stream: StreamRef::Name("events".into()),
+        partition,
+        offset: 1_000_000,
+        isolation: Isolation::Committed,
+        max_bytes: 1 << 20,
+    };
+    let fetch = || ReadRequest::Batches(Read::immediate((0..64).map(item).collect(), 1 << 20));
+    let size = |compresses| send(DATA_SHARD, compresses, vec![fetch().into()]).backlog();
+    assert!(size(true) < size(false) / 3);
 }
 
 #[test]
