@@ -2,8 +2,8 @@
 
 use std::error::Error;
 use std::ops::Range;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use object_store::prefix::PrefixStore;
 use object_store::{Certificate, ClientConfigKey, ClientOptions, ObjectStoreExt, RetryConfig};
 use storage_journal::objects::{
     CachedContent, ContentSource, ObjectCallback, ObjectError, ObjectInfo, ObjectStore,
-    PendingRequest, block_bytes, uncached,
+    block_bytes, uncached,
 };
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, oneshot};
@@ -183,13 +183,13 @@ impl RemoteStore {
     ///
     /// # Errors
     ///
-    /// Returns the error of the first request that fails.
-    pub fn probe(&self, unique: u128) -> Result<(), ObjectError> {
+    /// Returns the error of the first request that fails, or [`ObjectError::Unavailable`] if one has
+    /// no answer within `timeout`.
+    pub fn probe(&self, unique: u128, timeout: Duration) -> Result<(), ObjectError> {
         let object = ObjectInfo { name: format!("probe-{unique:032x}"), length: 1 };
-        PendingRequest::start(|done| self.put(&object.name, Bytes::from_static(b"?"), done))
-            .wait()?;
-        PendingRequest::start(|done| self.get(&object, 0..1, done)).wait()?;
-        PendingRequest::start(|done| self.delete(&object.name, done)).wait()
+        wait_for(timeout, |done| self.put(&object.name, Bytes::from_static(b"?"), done))?;
+        wait_for(timeout, |done| self.get(&object, 0..1, done))?;
+        wait_for(timeout, |done| self.delete(&object.name, done))
     }
 
     /// Stores an object, and then adds it to `cache`.
@@ -247,6 +247,17 @@ impl RemoteStore {
             done(result);
         });
     }
+}
+
+/// Starts a request, and waits for its result. After `timeout`, the request continues unobserved.
+fn wait_for<T: Send + 'static>(
+    timeout: Duration,
+    request: impl FnOnce(ObjectCallback<T>),
+) -> Result<T, ObjectError> {
+    let (sender, receiver) = mpsc::channel();
+    request(Box::new(move |result| drop(sender.send(result))));
+    let unanswered = |_| Err(ObjectError::Unavailable(format!("no answer within {timeout:?}")));
+    receiver.recv_timeout(timeout).unwrap_or_else(unanswered)
 }
 
 impl ObjectStore for RemoteStore {
@@ -646,7 +657,7 @@ mod tests {
     use std::sync::atomic::Ordering;
 
     use object_store::memory::InMemory;
-    use storage_journal::objects::UnknownKeys;
+    use storage_journal::objects::{PendingRequest, UnknownKeys};
     use storage_journal::sim::SimFs;
     use storage_journal::vfs::Vfs as _;
 

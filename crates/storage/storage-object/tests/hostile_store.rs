@@ -1,4 +1,4 @@
-//! An S3 server that announces or sends more than it was asked for.
+//! An S3 server that announces or sends more than it was asked for, or does not answer.
 
 #![allow(clippy::unwrap_used, reason = "a failed step fails the test")]
 
@@ -18,7 +18,7 @@ const RESPONSES_MAX: usize = 200;
 /// Answers each request with `head`, and then with `repeats` copies of `body`.
 fn store(head: &str, body: String, repeats: usize) -> RemoteStore {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let store = store_at(&listener);
     let head = format!("HTTP/1.1 {head}\r\nConnection: close\r\n\r\n");
     std::thread::spawn(move || {
         for mut socket in listener.incoming().flatten().take(RESPONSES_MAX) {
@@ -28,9 +28,12 @@ fn store(head: &str, body: String, repeats: usize) -> RemoteStore {
             let _ = parts.try_for_each(|part| socket.write_all(part.as_bytes()));
         }
     });
+    store
+}
 
+fn store_at(listener: &TcpListener) -> RemoteStore {
     let options = StoreOptions {
-        endpoint: Some(endpoint),
+        endpoint: Some(format!("http://{}", listener.local_addr().unwrap())),
         region: Some("region".to_owned()),
         access_key_id: Some("id".to_owned()),
         secret_access_key: Some("secret".to_owned()),
@@ -68,6 +71,13 @@ fn range_fails_when_the_store_announces_or_sends_more() {
         let error = get(&store(&head, mebibyte(), 64), 1).to_string();
         assert!(error.contains("longer than the 33 bytes"), "{error}");
     }
+}
+
+#[test]
+fn probe_of_a_store_that_never_answers_ends_at_its_own_timeout() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let error = store_at(&listener).probe(1, Duration::from_millis(50)).unwrap_err();
+    assert!(!error.is_permanent() && error.to_string().contains("within 50ms"), "{error}");
 }
 
 #[test]

@@ -38,6 +38,9 @@ const CACHE_FREE_BYTES_MAX: u64 = 8 << 30;
 /// The most that one shard keeps in staged objects. It is four passes of the uploader, and leaves
 /// room in a large cache for the other shards.
 const STAGED_BYTES_MAX: u64 = 2 << 30;
+/// The time for which the start waits for an answer of a store. One that hangs would otherwise keep
+/// the ports closed for several request timeouts.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time for which tests collect the writes of one staged object.
 const FORCED_STAGING_DELAY: Duration = Duration::from_millis(2);
 /// The time for which a test build awaits the upload of a staged object if the environment variable
@@ -87,7 +90,7 @@ impl ObjectStorage {
         let mut is_available = true;
         for store in tier_store.iter().chain(&backup_store) {
             let url = store.url();
-            match store.probe(random_id()?) {
+            match store.probe(random_id()?, PROBE_TIMEOUT) {
                 Ok(()) => tracing::info!("using the object store {url}"),
                 Err(error @ ObjectError::Unavailable(_)) => {
                     tracing::warn!("failed to test {url}: {error}; starting nevertheless");
