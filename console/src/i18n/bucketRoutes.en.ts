@@ -14,7 +14,7 @@ export const bucketRoutesEn = {
     small_batch: { name: "Replicated: small batches", advice: "Let the producers send batches of at least 1 KiB." },
     conflict: {
       name: "Replicated: another write could not wait",
-      advice: "Keep these messages apart from other streams in queues and transactions.",
+      advice: "Keep these messages apart from other streams and data shards in queues and transactions.",
     },
     slow_store: { name: "Replicated: slow store", advice: "Check the object store, which has failed or was too slow." },
     backlog: {

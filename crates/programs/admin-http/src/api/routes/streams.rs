@@ -396,7 +396,7 @@ fn advice_for(route: PayloadRoute) -> Option<&'static str> {
         PayloadRoute::Quiet => "Nothing needs to change: at this rate, replication costs less.",
         PayloadRoute::SmallBatch => "Let the producers send batches of at least 1 KiB.",
         PayloadRoute::Conflict => {
-            "Keep these messages apart from other streams in queues and transactions."
+            "Keep these messages apart from other streams and data shards in queues and transactions."
         }
         PayloadRoute::SlowStore => "Check the object store, which has failed or was too slow.",
         PayloadRoute::Backlog => "Raise tier.disk_cache_bytes, and check the alarm object_tier.",
