@@ -1,4 +1,4 @@
-# The image holds the static server, robust-ctl and CA certificates, and runs as an unprivileged user.
+# The image holds the static server, robust-ctl, CA certificates and their licenses, and runs as an unprivileged user.
 # `scripts/image.sh` builds it.
 #
 # The listeners are open to the container's network, where clients must authenticate. Create the first
@@ -14,6 +14,7 @@ FROM scratch
 COPY robust-server /robust-server
 COPY robust-ctl /usr/local/bin/robust-ctl
 COPY ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
+COPY doc /usr/share/doc/robustmq
 COPY --chown=65532:65532 data /data
 
 ENV ROBUST_SERVER_DATA_DIR=/data \

@@ -4,7 +4,6 @@
 #   scripts/console.sh build                 build console/dist, if its sources changed
 #   scripts/console.sh run SCRIPT [ARG...]   run a script of console/package.json
 #   scripts/console.sh browser SCRIPT ...    the same, with headless Chromium installed
-#   scripts/console.sh sbom                  print a CycloneDX bill of materials of the bundled packages
 set -euo pipefail
 cd "$(dirname "$0")/../console"
 # shellcheck source=scripts/packages.sh
@@ -62,12 +61,8 @@ run | browser)
     install_dependencies
     exec npm run --silent "${@:2}"
     ;;
-sbom)
-    install_dependencies
-    npm sbom --omit dev --sbom-format cyclonedx
-    ;;
 *)
-    say "usage: scripts/console.sh build | run SCRIPT | browser SCRIPT | sbom"
+    say "usage: scripts/console.sh build | run SCRIPT | browser SCRIPT"
     exit 2
     ;;
 esac

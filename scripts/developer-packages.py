@@ -14,11 +14,12 @@ import tomllib
 import zipfile
 from pathlib import Path
 
+import notices
+
 ROOT = Path(__file__).resolve().parent.parent
 VERSION = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["package"]["version"]
 SUMMARY = "A message broker for MQTT, Kafka, NATS, AMQP and RocketMQ, with test fixtures"
 PROGRAMS = ("robust-server", "robust-ctl", "robust-bench")
-LICENSES = (ROOT / "LICENSE", ROOT / "console/dist/third-party-notices.txt")
 NODE_CPUS = {"x86_64": "x64", "aarch64": "arm64"}
 METADATA = f"""Metadata-Version: 2.1
 Name: robustmq-server
@@ -49,7 +50,13 @@ def record_line(name, content):
     return f"{name},sha256={digest},{len(content)}\n"
 
 
-def write_wheel(options):
+def documents_of(options):
+    """Returns the licenses and the bills of materials of the programs, by file name."""
+    target = f"{options.machine}-unknown-linux-{'musl' if options.static else 'gnu'}"
+    return notices.documents(notices.Build(features=options.features, target=target, is_zig=options.static))
+
+
+def write_wheel(options, documents):
     stem = f"robustmq_server-{VERSION}"
     info = f"{stem}.dist-info"
     systems = ("manylinux_2_17", "musllinux_1_1") if options.static else ("linux",)
@@ -58,7 +65,10 @@ def write_wheel(options):
 
     files = read("robustmq_server", ROOT.glob("packaging/python/robustmq_server/*.py"))
     files |= read(f"{stem}.data/scripts", (options.programs / name for name in PROGRAMS))
-    files |= read(info, LICENSES)
+    for name, content in documents.items():
+        # PEP 770 and PEP 639 name these directories.
+        directory = "sboms" if name.endswith(".cdx.json") else "licenses"
+        files[f"{info}/{directory}/{name}"] = content
     files[f"{info}/METADATA"] = METADATA.encode()
     files[f"{info}/entry_points.txt"] = ENTRY_POINTS.encode()
     files[f"{info}/WHEEL"] = f"Wheel-Version: 1.0\nGenerator: robustmq\nRoot-Is-Purelib: false\n{tags}".encode()
@@ -72,7 +82,7 @@ def write_wheel(options):
             archive.writestr(entry, content, zipfile.ZIP_DEFLATED, options.level)
 
 
-def write_npm_package(options):
+def write_npm_package(options, documents):
     cpu = NODE_CPUS[options.machine]
     manifest = {
         "name": "robustmq-server",
@@ -85,7 +95,8 @@ def write_npm_package(options):
         "os": ["linux"],
         "cpu": [cpu],
     }
-    files = read("package", (*ROOT.glob("packaging/npm/index.*"), *LICENSES))
+    files = read("package", ROOT.glob("packaging/npm/index.*"))
+    files |= {f"package/{name}": content for name, content in documents.items()}
     files |= read("package/bin", (options.programs / name for name in PROGRAMS))
     files["package/package.json"] = json.dumps(manifest, indent=2).encode()
 
@@ -103,13 +114,15 @@ def main():
     parser.add_argument("programs", type=Path, help="the directory of the programs")
     parser.add_argument("output", type=Path, help="the directory for the packages")
     parser.add_argument("--machine", choices=NODE_CPUS, default=platform.machine())
-    parser.add_argument("--static", action="store_true", help="the programs run on every Linux distribution")
+    parser.add_argument("--static", action="store_true", help="Zig has linked the programs with musl")
+    parser.add_argument("--features", help="the Cargo features of the programs (default: those of `make build`)")
     parser.add_argument("--level", type=int, default=9, help="the compression level")
     options = parser.parse_args()
 
+    documents = documents_of(options)
     options.output.mkdir(parents=True, exist_ok=True)
-    write_wheel(options)
-    write_npm_package(options)
+    write_wheel(options, documents)
+    write_npm_package(options, documents)
 
 
 if __name__ == "__main__":

@@ -2,6 +2,8 @@
 # Builds the edge server: static, with only the Cargo feature `edge`.
 #
 #   scripts/edge.sh [x86_64 | aarch64]     prints the path of the binary
+#
+# The directory `doc` beside the binary gets its notices and its bill of materials.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -17,6 +19,7 @@ export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
 # Unlike Zig, the toolchain's own linker folds identical functions.
 RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static"
-cargo-zigbuild rustc -q --profile edge --locked --target "$target" -p server --bin robust-server \
-    --no-default-features --features edge -- -C link-arg=--icf=all
+selection=(--target "$target" -p server --no-default-features --features edge)
+cargo-zigbuild rustc -q --profile edge --locked "${selection[@]}" --bin robust-server -- -C link-arg=--icf=all
+scripts/notices.py "$CARGO_TARGET_DIR/$target/edge/doc" "${selection[@]}"
 echo "$CARGO_TARGET_DIR/$target/edge/robust-server"

@@ -17,6 +17,8 @@ context=$(mktemp -d)
 trap 'rm -rf "$context"' EXIT
 mkdir -m 700 "$context/data"
 install -m 755 "$dist/$machine"/robust-{server,ctl} "$context/"
+install -D -m 644 -t "$context/doc" "$dist/$machine"/doc/{LICENSE,third-party-notices.txt,robust-{server,ctl}.cdx.json}
+install -m 644 /usr/share/doc/ca-certificates/copyright "$context/doc/ca-certificates-notice.txt"
 # The bundle in /etc/ssl/certs is not used, because it includes the private authorities of the build machine.
 awk 1 "$authorities"/*.crt >"$context/ca-certificates.crt"
 chmod 644 "$context/ca-certificates.crt"

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the tools that build and check packages into $ROBUSTMQ_CACHE.
 #
-#   install-packers.sh clang | deb | deny | sbom | static | helm | actionlint ...
+#   install-packers.sh clang | deb | deny | static | helm | actionlint ...
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/packages.sh
@@ -27,7 +27,6 @@ for tool in "$@"; do
         cargo_tool cargo-deb 3.8.0
         ;;
     deny) cargo_tool cargo-deny 0.22.2 ;;
-    sbom) cargo_tool cargo-cyclonedx 0.5.10 ;;
     static)
         # The Zig wheel provides a C compiler and a C library for every target.
         if ! stamped static packaging/requirements.txt; then

@@ -3,9 +3,9 @@
 #
 #   scripts/package.sh [x86_64 | aarch64]...
 #
-# The packages go to $CARGO_TARGET_DIR/dist and the binaries to dist/MACHINE. The build for the
-# architecture of this machine uses profile-guided optimization (ADR 33), unless PGO=0 is set, which
-# halves the build time.
+# The packages go to $CARGO_TARGET_DIR/dist, the binaries to dist/MACHINE, and their notices and bills of materials to
+# dist/MACHINE/doc. The build for the architecture of this machine uses profile-guided optimization (ADR 33), unless
+# PGO=0 is set, which halves the build time.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
@@ -19,6 +19,7 @@ scripts/console.sh build
 export CARGO_PROFILE_RELEASE_LTO=thin
 
 dist=$CARGO_TARGET_DIR/dist
+features=server/full
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
 # build TARGET FEATURES RUSTFLAGS
@@ -44,14 +45,15 @@ for machine in "$@"; do
     if [ "$machine" = "$(uname -m)" ] && [ "${PGO:-1}" != 0 ]; then
         profile=$CARGO_TARGET_DIR/$target/server.profdata
         train "$target" "$profile"
-        build "$target" server/full "-C profile-use=$profile"
+        build "$target" "$features" "-C profile-use=$profile"
     else
-        build "$target" server/full ""
+        build "$target" "$features" ""
     fi
-    scripts/stage.sh "$built"
+    scripts/stage.sh "$built" --target "$target" --features "$features" --zig
     manual=$built/package/manual
     install -D -t "$dist/$machine" "$built"/package/bin/*
-    scripts/developer-packages.py --static --machine "$machine" "$dist/$machine" "$dist"
+    install -D -m 644 -t "$dist/$machine/doc" "$built"/package/doc/*
+    scripts/developer-packages.py --static --machine "$machine" --features "$features" "$dist/$machine" "$dist"
 
     name=robustmq-$machine-linux
     staging=$(mktemp -d)
@@ -60,8 +62,7 @@ for machine in "$@"; do
     install -D -m 644 -t "$staging/$name/share/bash-completion/completions" "$manual"/*.bash
     install -D -m 644 -t "$staging/$name/share/zsh/site-functions" "$manual"/_*
     install -D -m 644 -t "$staging/$name/share/fish/vendor_completions.d" "$manual"/*.fish
-    install -D -m 644 -t "$staging/$name/share/doc/robustmq" LICENSE README.md CHANGELOG.md \
-        "$built/package/console-notices.txt"
+    install -D -m 644 -t "$staging/$name/share/doc/robustmq" README.md CHANGELOG.md "$built"/package/doc/*
     # Fixed order, owner and time make the archive reproducible.
     tar --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$(git log -1 --format=%ct)" \
         -C "$staging" -cf - "$name" | gzip -9n >"$dist/$name.tar.gz"

@@ -44,7 +44,11 @@ if [ "${1:-}" != --snapshot ]; then
         buildah push "robustmq-$machine" "docker-archive:$dist/robustmq-$machine-image.tar:robustmq:latest"
     done
 fi
-scripts/sbom.sh "$dist"
+for machine in x86_64 aarch64; do
+    for program in robust-server robust-ctl robust-bench; do
+        cp "$dist/$machine/doc/$program.cdx.json" "$dist/$program-$machine.cdx.json"
+    done
+done
 sed "s|{ROBUSTMQ_RELEASE_URL:-}|{ROBUSTMQ_RELEASE_URL:-${ROBUSTMQ_RELEASE_URL:-}}|" scripts/install.sh >"$dist/install.sh"
 # shellcheck disable=SC2094 # find excludes the file that is written.
 (cd "$dist" && find . -maxdepth 1 -type f ! -name 'SHA256SUMS*' -printf '%P\n' | sort |

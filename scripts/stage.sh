@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# Collects the content of the packages in BUILT/package: programs, man pages, completions and notices.
+# Collects the content of the packages in BUILT/package: programs, man pages, completions, notices and bills of materials.
 #
-#   scripts/stage.sh BUILT      the output directory of a release build
+#   scripts/stage.sh BUILT [OPTION...]
+#
+# BUILT is the output directory of a release build, and the options describe that build to scripts/notices.py.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 built=$1
 package=$built/package
 rm -rf "$package"
 install -D -t "$package/bin" "$built"/robust-{server,ctl,bench}
-install -m 644 console/dist/third-party-notices.txt "$package/console-notices.txt"
+scripts/notices.py "$package/doc" "${@:2}"
 # A native build generates these files, because the package may be cross-compiled.
 # `--workspace` selects the same features as `make test`, so its build is reused.
 cargo build -q --locked --workspace --examples

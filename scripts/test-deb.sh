@@ -129,6 +129,9 @@ check "each program has its manual and completions" within sh -c '
             -a -f /usr/share/zsh/vendor-completions/_$program \
             -a -f /usr/share/fish/vendor_completions.d/$program.fish || exit 1
     done'
+check "it has the notices, and each program has its bill of materials" within sh -c '
+    cd /usr/share/doc/robustmq && grep -q "Tokio Contributors" third-party-notices.txt &&
+        test -s LICENSE -a -s robust-server.cdx.json -a -s robust-ctl.cdx.json -a -s robust-bench.cdx.json'
 check "systemd rates the exposure of the service at 2.0 or less" \
     systemd-analyze security --offline=true --threshold=20 --no-pager \
     "$root/lib/systemd/system/robustmq.service"

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from documents import PROGRAMS, check_package, unpack
+
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT / "packaging/python"))
 
@@ -52,6 +54,13 @@ def project(tmp_path, monkeypatch):
     shutil.copytree(ROOT / "docs/examples/testing", tmp_path, dirs_exist_ok=True)
     monkeypatch.chdir(tmp_path)
     return tmp_path
+
+
+@pytest.mark.parametrize("pattern", ["*.whl", "*.tgz"])
+def test_package_has_the_documents_of_its_programs(packages, pattern, tmp_path):
+    (package,) = packages.glob(pattern)
+    unpack(package, tmp_path)
+    assert check_package(tmp_path) == PROGRAMS
 
 
 def test_wheel_works_without_a_compiler(packages, project):

@@ -17,6 +17,7 @@ from pathlib import Path
 import nats
 import pytest
 
+from documents import check_program
 from edge_site import running_hub, running_site
 from harness.examples import run_example
 from harness.mqtt import Client
@@ -73,6 +74,10 @@ def test_binary_is_small():
     size = BINARY.stat().st_size
     print(f"binary {size / MB:.2f} MB")
     assert size <= 23 * MB
+
+
+def test_documents_describe_the_binary():
+    check_program(BINARY, BINARY.with_name("doc"))
 
 
 def test_only_mqtt_nats_and_http_listen(edge):

@@ -18,6 +18,7 @@ import httpx
 import pytest
 
 import web
+from documents import check_package
 from harness.certificates import CertificateAuthority
 from harness.paths import ROOT
 from harness.s3 import S3, to_toml
@@ -55,6 +56,7 @@ class Container:
         dist.mkdir(parents=True)
         for program in programs:
             (dist / program.name).symlink_to(program)
+        subprocess.run([ROOT / "scripts/notices.py", dist / "doc"], check=True)
         storage = {
             "storage.driver": "vfs",
             "storage.graphroot": f"{directory}/images",
@@ -114,6 +116,13 @@ def sign_on(browser):
     response = browser.post("login/oidc/callback", json={name: redirect.params[name] for name in ("code", "state")})
     assert response.is_success, response.text
     browser.headers["X-CSRF-Token"] = response.json()["session"]["csrf_token"]
+
+
+def test_image_has_the_documents_of_its_programs(tmp_path):
+    root = Container(tmp_path).root
+    assert check_package(root) == {"robust-server", "robust-ctl"}
+    assert "Mozilla" in (root / "usr/share/doc/robustmq/ca-certificates-notice.txt").read_text()
+    shutil.rmtree(tmp_path)
 
 
 def test_image_works_behind_nginx_with_https_storage_and_single_sign_on(container, tmp_path):
