@@ -60,10 +60,20 @@ BUILD_PROGRAMS := --locked -p server -p cli $$(test ! -e $(LOCAL_EMBEDDINGS) || 
 
 TEST_STEPS := test-build static-checks unit interop-core crash-core cluster-core
 CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster-rest
-FULL_STEPS := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg interop-cluster interop-shards interop-zones interop-bucket build interop-release console-fleet bench-instructions bench-workers nats-differential natsgo kgo kafka-java serializers rabbitmq crash-test power-test simulate cluster-test rocksdb embeddings site fuzz packages kubernetes edge
+# The slow groups do not depend on each other, so the nightly workflow runs each in its own job.
+FULL_GROUPS := clients clusters performance compatibility resilience features packages
+STEPS_clients := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg
+STEPS_clusters := interop-cluster interop-shards interop-zones interop-bucket simulate
+STEPS_performance := build interop-release console-fleet bench-instructions bench-workers
+STEPS_compatibility := nats-differential natsgo kgo kafka-java serializers rabbitmq
+STEPS_resilience := crash-test power-test cluster-test
+STEPS_features := rocksdb embeddings fuzz
+STEPS_packages := site packages kubernetes edge
+FULL_STEPS := $(foreach group,$(FULL_GROUPS),$(STEPS_$(group)))
+FULL_TARGETS := $(FULL_GROUPS:%=test-full-%)
 
 .PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
-.PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
+.PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS) $(FULL_TARGETS) list-full-groups
 
 # The description of a target begins with one of these groups.
 HELP_GROUPS := everyday builds checks clients compatibility resilience benchmarks documentation releases
@@ -118,6 +128,12 @@ test-ci: ## checks: `make test`, the linters, the browser and all other clients 
 
 test-full: ## checks: `make test-ci` and the slow groups: release build, documentation, fuzzing, packages
 	@scripts/timed-steps.sh $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS)
+
+$(FULL_TARGETS): test-full-%:
+	@scripts/timed-steps.sh $(STEPS_$*)
+
+list-full-groups: ## checks: print the targets that each run a part of the slow groups
+	@echo $(FULL_TARGETS)
 
 fmt: toolchain python-clients ## everyday: format the Rust, Python and TypeScript sources
 	cargo fmt --all
