@@ -19,24 +19,10 @@ WITH_RELEASE_FLAGS := . scripts/release-flags.sh &&
 WITH_ROCKSDB := INTEROP_ENGINE=rocksdb $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH=$(ROCKSDB_LIB_DIR))
 # With `--workspace`, the crates that do not use RocksDB have the same features as in `make test`, whose build is reused.
 ROCKSDB_BUILD := -q --locked --workspace --features server/rocksdb
-# The files test_NAME.py for a list of names, in whichever directory of tests/interop they are.
-interop_files = $(foreach name,$1,$(or $(shell find tests/interop -name test_$(name).py),$(error no test_$(name).py)))
-PROTOCOL_TESTS := mqtt mqtt_clients nats kafka amqp amqp_queues amqp_features cross_protocol
-ONE_WORKER_TESTS := mqtt mqtt_order nats jetstream kafka amqp amqp_queues cross_protocol hostile
-CLUSTER_TESTS := mqtt mqtt_wills nats jetstream kafka kafka_view_offsets amqp amqp_queues amqp_features amqp_management amqp_virtual_hosts amqp10 amqp10_clients cross_protocol cross_protocol_amqp10 rocketmq rocketmq_operators separate_protocols topics web_clients
-SHARD_TESTS := $(CLUSTER_TESTS) $(addprefix jetstream_,accounts consumers data integrity limits scenarios schedules sources) objects \
-	leafnode nats_system jetstream_compatibility mailboxes authorization deny_matrix second_login_matrix pipelines kafka_admin kafka_groups kafka_transactions kafka_views added_partitions
-# The tests of core NATS are left out, because they store nothing.
-BUCKET_TESTS := mqtt mqtt_order jetstream jetstream_consumers objects kafka kafka_transactions amqp amqp_queues amqp10 rocketmq cross_protocol pipelines
-# `make test` runs these files with Python clients, and `make test-ci` adds all others.
-CORE_TESTS := $(ONE_WORKER_TESTS) rocketmq stream_settings end_to_end
-# It also runs these tests of other files, which take a real client through the remaining features.
-CORE_CASES := agents/test_agents.py::test_run_retries_a_step_and_passes_outputs_on \
-	integration/test_connectors.py::test_webhook_delivers_a_batch_again_after_a_kill_before_its_commit \
-	protocols/amqp/test_amqp10.py::test_properties_keep_their_values_and_types \
-	protocols/amqp/test_amqp10.py::test_detach_requeues_only_unsettled_deliveries \
-	protocols/nats/test_sync.py::test_backlog_arrives_once_after_an_outage_and_restarts
-CORE_CLUSTER_FILES := tests/cluster/test_failover.py tests/cluster/test_kafka_failover.py
+# tests/pytest.ini describes the markers. $(call marked,SUITE,MARKER,CONDITION) selects the tests that have the marker, or one
+# of A|B, and meet the condition. It names their files, because each worker would need seconds to import all others.
+marked = $(or $(sort $(shell grep -rlwE --include='test_*.py' 'mark\.($2)' tests/$1)),$(error no test has the marker $2)) \
+	-m "($(subst |, or ,$2)) and $3"
 EVERYDAY := not performance and not jvm and not differential and not databases
 EVERYDAY_CLUSTER := not slow and not performance
 
@@ -47,6 +33,7 @@ PLAYWRIGHT_ARGS ?=
 PYTEST_WORKERS ?= 4
 PARALLEL = -n $(PYTEST_WORKERS) --dist loadfile
 PARALLEL_CLUSTERS := -n 3 --dist loadfile
+CLUSTER_MARKER := on_cluster
 BENCH_ARGS ?=
 FUZZ_SECONDS ?= 60
 SEEDS ?= 0..1000
@@ -172,20 +159,18 @@ interop: test-build clients ## clients: test the server with real clients (PYTES
 	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" $(PYTEST_ARGS)
 
 interop-core: test-build python-clients ## clients: the main tests of protocols and services, with Python clients only
-	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CORE_TESTS)) $(CORE_CASES:%=tests/interop/%) \
-		$(PARALLEL) -m "$(EVERYDAY) and not other_programs" $(PYTEST_ARGS)
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) $(call marked,interop,core,$(EVERYDAY) and not other_programs) \
+		$(PARALLEL) $(PYTEST_ARGS)
 
 interop-rest: test-build clients
-	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY)" \
-		-k "$(CORE_TESTS:%=not test_%.py and) test_ or other_programs" $(CORE_CASES:%=--deselect %)
+	$(WITH_ROUND_TRIPS) $(WITH_TEST_BUILD) $(PYTEST) tests/interop $(PARALLEL) -m "$(EVERYDAY) and (not core or other_programs)"
 
 interop-one-worker: test-build clients ## clients: the main protocol tests on a server with one I/O worker instead of four
-	INTEROP_WORKERS=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(ONE_WORKER_TESTS)) \
-		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
+	INTEROP_WORKERS=1 $(WITH_TEST_BUILD) $(PYTEST) $(call marked,interop,one_worker,not performance and not jvm) \
+		$(PARALLEL) $(PYTEST_ARGS)
 
 interop-auth: test-build clients ## clients: the protocol tests with authenticated clients
-	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(PROTOCOL_TESTS)) \
-		$(PARALLEL) -m "not performance" $(PYTEST_ARGS)
+	INTEROP_LOGIN=1 $(WITH_TEST_BUILD) $(PYTEST) $(call marked,interop,with_login,not performance) $(PARALLEL) $(PYTEST_ARGS)
 
 interop-jvm: test-build clients ## clients: Kafka's tools, Streams, Connect, MirrorMaker, Flink and Spark, connectors to Kafka, and RocketMQ's Java clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/interop -m jvm $(PYTEST_ARGS)
@@ -200,17 +185,17 @@ iceberg: test-build clients ## clients: the Iceberg sink with Apache's test cata
 	$(WITH_TEST_BUILD) $(PYTEST) tests/iceberg $(PYTEST_ARGS)
 
 interop-cluster: test-build clients ## clients: the protocol tests on three nodes, with clients on different nodes and DATA_SHARDS (1) data shards
-	INTEROP_CLUSTER=1 INTEROP_DATA_SHARDS=$(DATA_SHARDS) $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(CLUSTER_TESTS)) \
-		$(PARALLEL) -m "not performance and not jvm" $(PYTEST_ARGS)
+	INTEROP_CLUSTER=1 INTEROP_DATA_SHARDS=$(DATA_SHARDS) $(WITH_TEST_BUILD) $(PYTEST) \
+		$(call marked,interop,$(CLUSTER_MARKER),not performance and not jvm) $(PARALLEL) $(PYTEST_ARGS)
 
 interop-shards: ## clients: the same with three data shards, and more tests of streams
-	$(MAKE) interop-cluster DATA_SHARDS=3 CLUSTER_TESTS="$(SHARD_TESTS)"
+	$(MAKE) interop-cluster DATA_SHARDS=3 CLUSTER_MARKER="on_cluster|on_shards"
 
 interop-zones: ## clients: the deny matrix and Kafka's transactions on three zones, with readers that use a follower
-	INTEROP_ZONES=1 $(MAKE) interop-cluster DATA_SHARDS=1 CLUSTER_TESTS="deny_matrix kafka_transactions"
+	INTEROP_ZONES=1 $(MAKE) interop-cluster DATA_SHARDS=1 CLUSTER_MARKER=on_zones
 
 interop-bucket: test-build clients ## clients: the main protocol tests with every stream as a bucket stream; fails if a file stages less than half of its bytes
-	INTEROP_BUCKET=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,$(BUCKET_TESTS)) -m "$(EVERYDAY)" $(PYTEST_ARGS)
+	INTEROP_BUCKET=1 $(WITH_TEST_BUILD) $(PYTEST) $(call marked,interop,on_bucket,$(EVERYDAY)) $(PYTEST_ARGS)
 
 interop-release: build clients ## clients: the tests that measure time or memory, one at a time
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/interop -m performance $(PYTEST_ARGS)
@@ -251,7 +236,7 @@ crash-core: test-build python-clients
 	$(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
 portable: test-build python-clients ## resilience: the cross-protocol and crash tests with the system calls for macOS
-	ROBUST_TEST_PORTABLE=1 $(WITH_TEST_BUILD) $(PYTEST) $(call interop_files,cross_protocol) -m "$(EVERYDAY) and not other_programs"
+	ROBUST_TEST_PORTABLE=1 $(WITH_TEST_BUILD) $(PYTEST) tests/interop/protocols/test_cross_protocol.py -m "$(EVERYDAY) and not other_programs"
 	ROBUST_TEST_PORTABLE=1 $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
 crash-rest: test-build clients
@@ -273,10 +258,10 @@ rocksdb: toolchain console clients ## resilience: test the RocksDB engine (ROCKS
 	$(WITH_ROCKSDB) $(WITH_TEST_BUILD) $(PYTEST) tests/crash/test_crash.py --rounds 5
 
 cluster-core: test-build python-clients
-	$(WITH_TEST_BUILD) $(PYTEST) $(CORE_CLUSTER_FILES) $(PARALLEL_CLUSTERS) -m "$(EVERYDAY_CLUSTER)"
+	$(WITH_TEST_BUILD) $(PYTEST) $(call marked,cluster,core,$(EVERYDAY_CLUSTER)) $(PARALLEL_CLUSTERS)
 
 cluster-rest: test-build clients
-	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster $(CORE_CLUSTER_FILES:%=--ignore %) $(PARALLEL_CLUSTERS) -m "$(EVERYDAY_CLUSTER)"
+	$(WITH_TEST_BUILD) $(PYTEST) tests/cluster $(PARALLEL_CLUSTERS) -m "$(EVERYDAY_CLUSTER) and not core"
 
 upgrade-test: test-build clients ## resilience: open the data directories of the releases, or else those of this build
 	$(WITH_TEST_BUILD) $(PYTEST) tests/upgrade $(PYTEST_ARGS)

@@ -23,6 +23,8 @@ from harness.scram import Scram
 from harness.waiting import let_time_pass, wait_until
 from operations import nats_request
 
+pytestmark = pytest.mark.core
+
 SERVER_SHUTTING_DOWN, SESSION_TAKEN_OVER, ADMINISTRATIVE_ACTION = 0x8B, 0x8E, 0x98
 REQUEST_TIMED_OUT = 7
 PINGREQ, PINGRESP = b"\xc0\0", (0xD0, b"")

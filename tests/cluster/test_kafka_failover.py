@@ -12,6 +12,8 @@ from harness.librdkafka import FAST, configure_group, new_topic, read_all, write
 from harness.mqtt import Client
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.core
+
 NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT = 6, 7
 TOPIC, PARTITIONS = "orders", 2
 CLASSIC = {"group.protocol": "classic", "heartbeat.interval.ms": 300}

@@ -13,6 +13,8 @@ from harness.mqtt_packets import packet, text
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_cluster
+
 PASSWORD = "a passphrase"
 DATA = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange", "group")]
 

@@ -13,6 +13,8 @@ from harness.http_routes import PASSWORD, Target
 from harness.sse import EventReader
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_cluster
+
 ORIGIN = "https://app.example"
 
 

@@ -148,6 +148,7 @@ def test_tool_arguments_are_checked_and_completed(client):
     assert call.result()["output"] == []
 
 
+@pytest.mark.core
 def test_run_retries_a_step_and_passes_outputs_on(client):
     client.register("a")
     steps = [{"agent": "a"}, {"agent": "a", "retries": 1, "retry_delay_ms": 1}, {"agent": "a", "input_from": "user"}]

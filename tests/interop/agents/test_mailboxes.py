@@ -19,6 +19,8 @@ from harness.probes import init_admin, set_password
 from harness.server import Server
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.on_shards
+
 WAIT_MS = 20_000
 
 

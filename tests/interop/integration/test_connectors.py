@@ -230,6 +230,7 @@ class Receiver(http.server.ThreadingHTTPServer):
         self.server_close()
 
 
+@pytest.mark.core
 def test_webhook_delivers_a_batch_again_after_a_kill_before_its_commit(configured):
     with Receiver() as receiver:
         server = configured(

@@ -17,6 +17,8 @@ from harness.sync import Network
 from harness.tasks import ADMIN, headers, payloads, records, send, set_up, stream, table, wait_for_status
 from harness.waiting import wait_until
 
+pytestmark = [pytest.mark.on_shards, pytest.mark.on_bucket]
+
 ALERTS = {
     "name": "alerts",
     "from_": "in/+/temp",

@@ -16,6 +16,14 @@ from harness.nats import RawClient, with_nats
 from harness.server import Server
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.one_worker,
+    pytest.mark.with_login,
+    pytest.mark.on_cluster,
+    pytest.mark.on_bucket,
+]
+
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 DIRECTIONS = [(source, target) for source in PROTOCOLS for target in PROTOCOLS if source != target]
 

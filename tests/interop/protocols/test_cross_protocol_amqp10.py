@@ -11,6 +11,8 @@ from harness.nats import RawClient
 from harness.rocketmq import RemotingClient
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_cluster
+
 
 class Amqp10Adapter(AmqpAdapter):
     """Both versions of AMQP have the same listener and the same column in the field map."""

@@ -15,6 +15,8 @@ from harness.rocketmq import RemotingClient
 from harness.server import Server
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.core
+
 
 class RocketMqAdapter:
     """Publishes and listens like the adapters of the other protocols, but carries only the payload."""

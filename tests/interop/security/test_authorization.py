@@ -14,6 +14,8 @@ from harness.api import Api
 from harness.probes import AmqpProbe, KafkaProbe, MqttProbe, NatsProbe, set_password
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 
+pytestmark = pytest.mark.on_shards
+
 USER = "ada"
 # The resource kinds, and the separator in their names.
 KINDS = {

@@ -26,6 +26,8 @@ from harness.server import HOST
 from harness.servers import IS_CLUSTER, start_server
 from harness.zones import ZoneReader
 
+pytestmark = [pytest.mark.on_shards, pytest.mark.on_zones]
+
 PASSWORD = "a password for tests"
 ALLOW_ALL = [f"allow all {kind} **" for kind in ("subject", "stream", "queue", "exchange")]
 PAYLOAD = b"classified"

@@ -16,6 +16,8 @@ from harness.mqtt import Client
 from harness.nats import RawClient as RawNatsClient
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [pytest.mark.core, pytest.mark.one_worker]
+
 TLS_HELLO = bytes.fromhex("16030100c8010000c40303") + bytes(198)
 HANDSHAKES = {
     "mqtt": mqtt.connect_packet(5, "stranger"),

@@ -31,6 +31,8 @@ from harness.scram import Scram
 from harness.servers import IS_CLUSTER, start_server
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_shards
+
 SECRET = "a secret with which the tests sign tokens"
 CONFIG = f"""
 [jwt]

@@ -17,6 +17,8 @@ from harness.nats import with_nats
 from harness.servers import ADMIN_PASSWORD, start_server, start_with_admin
 from harness.waiting import TIMEOUT
 
+pytestmark = pytest.mark.on_cluster
+
 SEPARATE = '[security]\nseparate_protocols = ["mqtt", "kafka", "nats", "amqp", "rocketmq"]\n'
 
 

@@ -13,6 +13,14 @@ from harness.kafka import cache
 from harness.paths import CLIENTS
 from harness.waiting import let_time_pass, wait_until
 
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.one_worker,
+    pytest.mark.with_login,
+    pytest.mark.on_cluster,
+    pytest.mark.on_bucket,
+]
+
 PROTOCOL = "amqp"
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 

@@ -17,6 +17,8 @@ from harness.amqp10 import connect, receiver, send, sender, take
 from harness.certificates import CertificateAuthority
 from harness.waiting import wait_until
 
+pytestmark = [pytest.mark.on_cluster, pytest.mark.on_bucket]
+
 PROTOCOL = "amqp"
 QUORUM = {"x-queue-type": "quorum"}
 STREAM = {"x-queue-type": "stream"}
@@ -74,6 +76,7 @@ def test_body_keeps_its_type(connection, filled, body):
     assert bodies(receiver(connection, filled([body])), 1) == [body]
 
 
+@pytest.mark.core
 def test_properties_keep_their_values_and_types(connection, filled):
     fields = {
         "id": uuid.uuid4(),
@@ -161,6 +164,7 @@ def test_refused_delivery_becomes_a_dead_letter(connection, channel, filled, tok
     assert (message.body, message.annotations["x-first-death-reason"]) == ("a", "rejected")
 
 
+@pytest.mark.core
 def test_detach_requeues_only_unsettled_deliveries(connection, filled):
     address = filled("ab")
     link = receiver(connection, address)

@@ -7,6 +7,8 @@ import pytest
 from harness import amqp
 from harness.amqp10_clients import JMS_RESULTS, run, run_jms
 
+pytestmark = pytest.mark.on_cluster
+
 PROTOCOL = "amqp"
 # The uses that RobustMQ refuses, each with a word of its error.
 REFUSED = {"no-local": "no-local"}

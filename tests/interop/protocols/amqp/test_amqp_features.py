@@ -16,6 +16,8 @@ from harness.probes import init_admin, set_password
 from harness.server import Server
 from harness.waiting import wait_until
 
+pytestmark = [pytest.mark.with_login, pytest.mark.on_cluster]
+
 PROTOCOL = "amqp"
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
 QUORUM = {"x-queue-type": "quorum"}

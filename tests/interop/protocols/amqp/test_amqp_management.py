@@ -17,6 +17,8 @@ from harness.server import Server, reserve_port, run_cli
 from harness.tasks import payloads, send, stream, table, wait_for_status
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_cluster
+
 PASSWORD = "correct horse battery"
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
 STREAM = {"x-queue-type": "stream"}

@@ -10,6 +10,14 @@ import pytest
 from harness.amqp import Consumer, connect
 from harness.waiting import let_time_pass, wait_until
 
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.one_worker,
+    pytest.mark.with_login,
+    pytest.mark.on_cluster,
+    pytest.mark.on_bucket,
+]
+
 PROTOCOL = "amqp"
 
 

@@ -13,6 +13,8 @@ from harness.api import Api
 from harness.management import Management
 from harness.server import Server, run_cli
 
+pytestmark = pytest.mark.on_cluster
+
 PASSWORD = "correct horse battery"
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
 SHOP = {"description": "The shop", "tags": ["eu", "prod"], "default_queue_type": "quorum"}

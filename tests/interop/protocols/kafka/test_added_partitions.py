@@ -19,6 +19,8 @@ from harness.tasks import payloads, stream, table
 from harness.tier import metric
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "kafka"
 STOPPED = b"NATS/1.0 409 Stream Has Several Partitions\r\n\r\n"
 

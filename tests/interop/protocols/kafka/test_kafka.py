@@ -33,6 +33,14 @@ from harness.mqtt_packets import text
 from harness.probes import array_of_one
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.one_worker,
+    pytest.mark.with_login,
+    pytest.mark.on_cluster,
+    pytest.mark.on_bucket,
+]
+
 PROTOCOL = "kafka"
 CONSOLE_PRODUCER = "org.apache.kafka.tools.ConsoleProducer"
 CONSOLE_CONSUMER = "org.apache.kafka.tools.consumer.ConsoleConsumer"

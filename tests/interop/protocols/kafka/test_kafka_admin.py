@@ -8,6 +8,8 @@ from harness.kafka import finish, java, kcat
 from harness.probes import MqttProbe, init_admin
 from harness.server import Server
 
+pytestmark = pytest.mark.on_shards
+
 ACLS = "org.apache.kafka.tools.AclCommand"
 CONFIGS = "org.apache.kafka.tools.ConfigCommand"
 

@@ -26,6 +26,8 @@ from harness.librdkafka import (
 )
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "kafka"
 GROUP_SUBSCRIBED_TO_TOPIC, INVALID_REGULAR_EXPRESSION = 86, 128
 

@@ -17,6 +17,8 @@ from harness.probes import init_admin
 from harness.server import Server
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [pytest.mark.on_shards, pytest.mark.on_zones, pytest.mark.on_bucket]
+
 PROTOCOL = "kafka"
 INVALID_PRODUCER_EPOCH, INVALID_TXN_STATE, INVALID_TRANSACTION_TIMEOUT = 47, 48, 50
 OUT_OF_ORDER_SEQUENCE_NUMBER, UNSTABLE_OFFSET_COMMIT, PRODUCER_FENCED = 45, 88, 90

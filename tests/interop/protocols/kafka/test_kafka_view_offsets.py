@@ -2,12 +2,15 @@
 
 import contextlib
 
+import pytest
 from confluent_kafka import Consumer, KafkaError, TopicPartition
 
 from harness.api import Api
 from harness.kafka import bootstrap
 from harness.mqtt import Client
 from harness.waiting import TIMEOUT
+
+pytestmark = pytest.mark.on_cluster
 
 DEVICES = ("slow", "stopped", "silent")
 

@@ -17,6 +17,8 @@ from harness.probes import KafkaProbe, MqttProbe, array_of_one
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 
+pytestmark = pytest.mark.on_shards
+
 PASSWORD = "a password for tests"
 
 

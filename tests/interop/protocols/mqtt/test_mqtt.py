@@ -29,6 +29,14 @@ from harness.scram import Scram
 from harness.server import Server, run_cli
 from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
+pytestmark = [
+    pytest.mark.core,
+    pytest.mark.one_worker,
+    pytest.mark.with_login,
+    pytest.mark.on_cluster,
+    pytest.mark.on_bucket,
+]
+
 PROTOCOL = "mqtt"
 
 

@@ -12,6 +12,8 @@ from harness.mqtt import V5, Client
 from harness.paths import CLIENTS
 from harness.waiting import TIMEOUT
 
+pytestmark = pytest.mark.with_login
+
 PROTOCOL = "mqtt"
 # Java compiles the program at startup.
 START_SECONDS = 60

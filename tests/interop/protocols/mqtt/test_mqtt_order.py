@@ -7,7 +7,7 @@ import pytest
 from harness import mqtt_packets as packets
 from harness.mqtt import V311, Client, RawClient
 
-pytestmark = pytest.mark.usefixtures("robustmq")
+pytestmark = [pytest.mark.core, pytest.mark.one_worker, pytest.mark.on_bucket, pytest.mark.usefixtures("robustmq")]
 builder = packets.PacketBuilder(4, "")
 
 

@@ -6,6 +6,8 @@ from harness import mqtt_packets as packets
 from harness.mqtt import Client, RawClient, properties
 from harness.server import Server
 
+pytestmark = pytest.mark.on_cluster
+
 MONITOR = {"client_id": "monitor", "clean": False, "expiry": 3600}
 builder = packets.PacketBuilder(5, "")
 

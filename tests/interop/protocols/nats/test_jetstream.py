@@ -23,6 +23,8 @@ from harness.server import Server
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [pytest.mark.core, pytest.mark.one_worker, pytest.mark.on_cluster, pytest.mark.on_bucket]
+
 PROTOCOL = "nats"
 STORAGE = pytest.mark.parametrize("storage", ["file", "memory"])
 

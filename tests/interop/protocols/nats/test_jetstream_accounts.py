@@ -12,6 +12,8 @@ from harness.waiting import wait_until
 from test_jetstream import JetStream, code
 from test_jetstream_consumers import MILLISECOND, Wire
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 # The configuration with which nats-server 2.14 and later mirror a stream.
 MIRROR = {

@@ -18,6 +18,8 @@ from test_jetstream_accounts import MIRROR
 from test_jetstream_consumers import Wire
 from test_jetstream_data import cli
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

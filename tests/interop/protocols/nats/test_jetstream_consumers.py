@@ -18,6 +18,8 @@ from harness.probes import set_password
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [pytest.mark.on_shards, pytest.mark.on_bucket]
+
 PROTOCOL = "nats"
 MILLISECOND = 1_000_000
 

@@ -16,6 +16,8 @@ from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 from test_jetstream import JetStream, code
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

@@ -15,6 +15,8 @@ from test_jetstream import JetStream, code
 from test_jetstream_data import batch, cli, message
 from test_jetstream_schedules import at, schedule, subjects
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

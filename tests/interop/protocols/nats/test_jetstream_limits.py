@@ -7,6 +7,8 @@ from nats.js.errors import APIError
 
 from harness.nats import with_nats
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

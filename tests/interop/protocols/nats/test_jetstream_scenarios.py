@@ -11,6 +11,8 @@ from harness.nats import with_nats
 from harness.waiting import TIMEOUT, let_time_pass
 from test_jetstream import SECOND, STORAGE, JetStream
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

@@ -11,6 +11,8 @@ from harness.server import Server
 from harness.waiting import wait_until
 from test_jetstream import JetStream, code
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

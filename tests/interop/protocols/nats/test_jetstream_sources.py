@@ -16,6 +16,8 @@ from harness.waiting import wait_until
 from test_jetstream_consumers import Wire, error_code
 from test_jetstream_data import cli
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 
 

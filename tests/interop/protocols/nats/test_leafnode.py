@@ -23,6 +23,8 @@ from harness.server import HOST, reserve_port
 from harness.servers import IS_CLUSTER
 from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
+pytestmark = pytest.mark.on_shards
+
 KINDS = [("robustmq", "robustmq"), ("robustmq", "nats"), ("nats", "robustmq")]
 IDS = [f"{hub}_hub-{leaf}_leaf" for hub, leaf in KINDS]
 LOOP = re.compile("Loop detected|form a loop")

@@ -13,6 +13,8 @@ from harness.kafka import cache
 from harness.nats import RawClient, flush_fully, with_nats
 from harness.waiting import TIMEOUT
 
+pytestmark = [pytest.mark.core, pytest.mark.one_worker, pytest.mark.with_login, pytest.mark.on_cluster]
+
 PROTOCOL = "nats"
 
 

@@ -11,6 +11,8 @@ from harness.nats import RawClient
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from test_jetstream import JetStream
 
+pytestmark = pytest.mark.on_shards
+
 PROTOCOL = "nats"
 CONNZ, STATZ = "$SYS.REQ.ACCOUNT.PING.CONNZ", "$SYS.REQ.ACCOUNT.PING.STATZ"
 USERS = {

@@ -23,6 +23,8 @@ from harness.server import HOST, Server
 from harness.servers import ADMIN_PASSWORD, start_with_admin
 from harness.waiting import wait_until
 
+pytestmark = [pytest.mark.on_shards, pytest.mark.on_bucket]
+
 CHUNK = 128 << 10
 MIB = 1 << 20
 

@@ -15,6 +15,8 @@ from harness.waiting import wait_until
 from test_jetstream import JetStream
 from test_jetstream_consumers import Wire
 
+pytestmark = pytest.mark.core
+
 PROTOCOL = "nats"
 CONSOLE_FIELDS = Path(__file__).parents[4] / "console/src/i18n/streamSettings.en.ts"
 

@@ -56,6 +56,7 @@ def test_records_reach_every_protocol_of_the_hub(tmp_path):
         assert 'robust_sync_sites{state="online"} 1\n' in hub.http("/metrics")[1]
 
 
+@pytest.mark.core
 def test_backlog_arrives_once_after_an_outage_and_restarts(tmp_path):
     with Network(tmp_path) as network:
         hub, site = network.hub(), network.site()

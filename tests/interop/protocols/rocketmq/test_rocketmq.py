@@ -24,6 +24,8 @@ from harness.rocketmq import RemotingClient, configuration, message, producer, r
 from harness.server import Server, hold_port
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = [pytest.mark.core, pytest.mark.on_cluster, pytest.mark.on_bucket]
+
 GRPC, REMOTING = "rocketmq", "rocketmq_remoting"
 SOURCES = ["amqp", "grpc", "kafka", "mqtt", "nats", "remoting"]
 # The response codes of the remoting protocol.

@@ -17,6 +17,8 @@ from harness.rocketmq import RemotingClient, message, producer, receive, simple_
 from harness.server import hold_port
 from harness.waiting import TIMEOUT, wait_until
 
+pytestmark = pytest.mark.on_cluster
+
 GRPC, REMOTING = "rocketmq", "rocketmq_remoting"
 # Request codes.
 QUERY, OFFSET, COMMIT, PUT_TOPIC, VIEW, HEARTBEAT, ROUTE = 12, 14, 15, 17, 33, 34, 105
