@@ -51,7 +51,7 @@ CI_STEPS := lint interop-rest interop-one-worker console-test crash-rest cluster
 FULL_GROUPS := clients clusters performance compatibility resilience features packages
 STEPS_clients := lint-full upgrade-test portable interop-auth interop-jvm interop-databases iceberg
 STEPS_clusters := interop-cluster interop-shards interop-zones interop-bucket simulate
-STEPS_performance := build interop-release console-fleet bench-instructions bench-workers
+STEPS_performance := build interop-release console-fleet bench-instructions bench-workers bench-short
 STEPS_compatibility := nats-differential natsgo kgo kafka-java serializers rabbitmq
 STEPS_resilience := crash-test power-test cluster-test
 STEPS_features := rocksdb embeddings fuzz
@@ -338,6 +338,9 @@ bench: ## benchmarks: compare with other brokers in about forty minutes (install
 
 bench-instructions: build python-clients ## benchmarks: fail if the instructions per message have risen by more than 5 % (installs Valgrind; BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/instructions.py $(CARGO_TARGET_DIR)/release/robust-server --check $(BENCH_ARGS)
+
+bench-short: build clients ## benchmarks: run each benchmark without a target of its own with a small load (needs root; PYTEST_ARGS="-k fleet")
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/benchmarks $(PYTEST_ARGS)
 
 bench-workers: build clients ## benchmarks: compare the CPU time per message with 1, 4 and 16 I/O workers (BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/resources/workers.py $(CARGO_TARGET_DIR)/release/robust-server $(BENCH_ARGS)

@@ -57,7 +57,8 @@ def main():
         times = Api(server).get("overview/history")["times_ms"]
 
     print(f"{daily / 1e6:.1f} MB a day; {len(times)} samples cover {(times[-1] - times[0]) / 3.6e6:.1f} hours")
-    assert daily <= DAILY_BYTES_MAX
+    if daily > DAILY_BYTES_MAX:
+        sys.exit(f"the goal is at most {DAILY_BYTES_MAX / 1e6:.0f} MB a day")
 
 
 if __name__ == "__main__":

@@ -182,7 +182,8 @@ def main():
         share = measure_health(server, options)
     with running_server() as server:
         per_minute = measure_writes(server, options)
-    assert share <= CORE_SHARE_MAX and per_minute <= BYTES_PER_MINUTE_MAX
+    if share > CORE_SHARE_MAX or per_minute > BYTES_PER_MINUTE_MAX:
+        sys.exit(f"the goals are {CORE_SHARE_MAX:.0%} of a core and {BYTES_PER_MINUTE_MAX / 1e6:.0f} MB a minute")
 
 
 if __name__ == "__main__":
