@@ -19,7 +19,7 @@ TIMEOUT_S = 900
 RUNS = {
     "cluster/capacity.py": ("--nodes 1 3 --rounds 1 --scale 0.01", r"\| Kafka produce \| \d"),
     "cluster/replication.py": ("--rounds 1 --scale 0.02", r"follower \| JetStream \| \d"),
-    "cluster/shards.py": ("--only direct --scale 0.01", r"\| Core NATS.* \| \d"),
+    "cluster/shards.py": ("--only direct --scale 0.01", r"\| NATS.* \| true \| -?\d"),
     "cluster/standby.py": ("--rate 500 --seconds 2 --rounds 1", r"\| down \| \d"),
     "cluster/transactions.py": ("SERVER --only single cluster --seconds 0.5", r"three nodes \| \d"),
     "edge/metered.py": ("--server SERVER --only idle,readings --seconds 3", r'"flash_bytes_per_reading": \d'),
