@@ -460,7 +460,7 @@ mod tests {
             tier_options(&with_budget(1 << 30), disk_cache_bytes, 0).staging.backlog_bytes_max
         };
         let disk_caches = [None, Some(1 << 20), Some(1 << 30), Some(10 << 30)];
-        assert_eq!(disk_caches.map(limit), [32 << 20, 32 << 20, 512 << 20, 1 << 30]);
+        assert_eq!(disk_caches.map(limit), [32 << 20, 32 << 20, 512 << 20, 2 << 30]);
     }
 
     #[test]
