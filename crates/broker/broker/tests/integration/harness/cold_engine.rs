@@ -51,6 +51,10 @@ impl Engine for ColdEngine {
         self.inner.submit(write, done);
     }
 
+    fn sync_queued(&self, done: CommitCallback) {
+        self.inner.sync_queued(done);
+    }
+
     fn load(&self, task: LoadTask) {
         if let Some(tasks) = &mut *self.stalled.lock().unwrap() {
             return tasks.push(task);
