@@ -32,9 +32,10 @@ def client_settings(bootstrap):
     }
 
 
-def consumer(bootstrap):
+def consumer(bootstrap, more_settings=None):
     settings = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error"}
     settings |= {"enable.partition.eof": True, "check.crcs": True, "fetch.queue.backoff.ms": 10}
+    settings |= more_settings or {}
     return contextlib.closing(confluent_kafka.Consumer(client_settings(bootstrap) | settings))
 
 
@@ -56,10 +57,13 @@ def read_to_end(bootstrap, topic, partitions):
 class Topic:
     """A new topic and its idempotent producer, which writes random records to the partitions in turn with acks=all."""
 
-    def __init__(self, bootstrap, name, config=None):
+    partition_count = PARTITIONS
+
+    def __init__(self, bootstrap, name, config=None, more_settings=None):
         self.bootstrap, self.name = bootstrap, name
         self.admin = AdminClient(client_settings(bootstrap))
-        self.admin.create_topics([NewTopic(name, PARTITIONS, 3, config=config or {})])[name].result(CLIENT_TIMEOUT)
+        topic = NewTopic(name, self.partition_count, 3, config=config or {})
+        self.admin.create_topics([topic])[name].result(CLIENT_TIMEOUT)
 
         # Records wait through a full disk instead of expiring, so every stored record is acknowledged in the end.
         settings = {
@@ -67,10 +71,10 @@ class Topic:
             "message.timeout.ms": 0,
             "queue.buffering.max.kbytes": QUEUE_BYTES >> 10,
         }
-        self.producer = confluent_kafka.Producer(client_settings(bootstrap) | settings)
+        self.producer = confluent_kafka.Producer(client_settings(bootstrap) | settings | (more_settings or {}))
         self.sent, self.errors = 0, []
         # The checksum of each acknowledged record, by partition and offset.
-        self.checksums = [{} for _ in range(PARTITIONS)]
+        self.checksums = [{} for _ in range(self.partition_count)]
         # The latency of each acknowledged record in seconds, in the order of the acknowledgements.
         self.latencies = []
 
@@ -87,7 +91,7 @@ class Topic:
 
     def send(self):
         """Queues one record, or waits briefly for acknowledgements if the queue is full."""
-        value, partition = os.urandom(RECORD_BYTES), self.sent % PARTITIONS
+        value, partition = os.urandom(RECORD_BYTES), self.sent % self.partition_count
         try:
             self.producer.produce(self.name, value, partition=partition, on_delivery=self.on_delivery)
         except BufferError:
@@ -136,7 +140,7 @@ class Topic:
 
     def retain(self, size):
         """Limits the size of all partitions together."""
-        config = {"retention.bytes": str(int(size) // PARTITIONS)}
+        config = {"retention.bytes": str(int(size) // self.partition_count)}
         (result,) = self.admin.alter_configs([ConfigResource("topic", self.name, set_config=config)]).values()
         result.result(CLIENT_TIMEOUT)
 
@@ -146,7 +150,7 @@ class Topic:
     def offsets(self):
         """Returns the range of offsets of each partition."""
         with consumer(self.bootstrap) as reader:
-            partitions = (confluent_kafka.TopicPartition(self.name, number) for number in range(PARTITIONS))
+            partitions = (confluent_kafka.TopicPartition(self.name, number) for number in range(self.partition_count))
             return [range(*reader.get_watermark_offsets(partition, CLIENT_TIMEOUT)) for partition in partitions]
 
     def check(self, offsets):
