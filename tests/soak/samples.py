@@ -2,6 +2,7 @@
 
 import contextlib
 import csv
+import itertools
 import os
 import time
 from collections import Counter, defaultdict
@@ -67,6 +68,11 @@ def cpu_seconds(pid):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def increase(points):
+    """Returns the increase of a counter that begins at 0 again when its process restarts."""
+    return sum(new - old if new >= old else new for (_, old), (_, new) in itertools.pairwise(points))
+
+
 class Sampler:
     """Keeps each series as pairs of a time in seconds and a value. The file has one row for each value."""
 
@@ -89,6 +95,12 @@ class Sampler:
 
     def last(self, name):
         return self.series[name][-1][1]
+
+    def cores(self):
+        """Describes the average CPU usage of each process."""
+        used = {name: increase(points) for name, points in self.series.items() if "cpu_seconds" in name}
+        parts = ", ".join(f"{name.split()[0]} {seconds / self.time:.2f}" for name, seconds in used.items())
+        return f"{sum(used.values()) / self.time:.2f} cores ({parts})"
 
     def sample(self):
         self.time = round(time.monotonic() - self.began, 1)

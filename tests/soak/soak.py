@@ -50,20 +50,13 @@ def soak_clients(workload):
     return clients + messaging.clients(workload) + limits.clients(workload) + churn.clients(workload)
 
 
-def cores(sampler):
-    """Describes the average CPU usage of each process."""
-    used = {name: points[-1][1] - points[0][1] for name, points in sampler.series.items() if "cpu_seconds" in name}
-    parts = ", ".join(f"{name.split()[0]} {seconds / sampler.time:.2f}" for name, seconds in used.items())
-    return f"{sum(used.values()) / sampler.time:.2f} cores ({parts})"
-
-
 def print_progress(sampler, nodes):
     def each_node(name):
         return " / ".join(verdict.display(name, sampler.last(f"{node} {name}")) for node in nodes)
 
     print(
         f"{sampler.time / 60:.0f} min: memory {each_node('anonymous_memory_bytes')}, disk {each_node('disk_bytes')},"
-        f" descriptors {each_node('descriptors')}, {sampler.last('created')} new names, {cores(sampler)}"
+        f" descriptors {each_node('descriptors')}, {sampler.last('created')} new names, {sampler.cores()}"
     )
 
 
@@ -91,8 +84,9 @@ def soak(deployment, minutes, samples_file):
     except (AssertionError, OSError) as error:
         failures.append(str(error)[:3000])
     if sampler.time >= minutes * 60:
-        print(f"CPU: {cores(sampler)}")
-        failures += verdict.check_trends(sampler, minutes) + verdict.check_counters(sampler, minutes)
+        print(f"CPU: {sampler.cores()}")
+        failures += verdict.check_trends(sampler, verdict.warm_up_seconds(minutes), minutes >= verdict.JUDGED_MINUTES)
+        failures += verdict.check_counters(sampler, minutes)
         failures += verdict.check_progress(sampler) + verdict.check_alarms(sampler)
     for node in nodes:
         failures += verdict.check_log(node, deployment.startup_lines[node])

@@ -62,26 +62,31 @@ STARTUP_WARNINGS = {
 LOG_LINE = re.compile(r"\S+\s+(TRACE|DEBUG|INFO|WARN|ERROR)\s+(.*)")
 
 
-def after_warm_up(points, minutes):
-    return [value for seconds, value in points if seconds >= minutes * 60 * WARM_UP_FRACTION]
+def warm_up_seconds(minutes):
+    return minutes * 60 * WARM_UP_FRACTION
+
+
+def values_since(points, start):
+    return [value for seconds, value in points if seconds >= start]
 
 
 def display(name, value):
     return f"{value / trend.MIB:.2f} MiB" if name.endswith("_bytes") else f"{value:.1f}".removesuffix(".0")
 
 
-def check_trends(sampler, minutes):
+def check_trends(sampler, start, is_judged):
+    """Compares the samples after the warm-up, which ends `start` seconds into the run."""
     failures = []
     print(f"\n{'Lower quartile after the warm-up':<38}{'first third':>13}{'last third':>13}{'limit':>13}")
     for name, allowance in sampler.allowances.items():
-        values = after_warm_up(sampler.series[name], minutes)
+        values = values_since(sampler.series[name], start)
         if not values:
             failures.append(f"{name} has no samples after the warm-up")
             continue
         found = trend.measure(values, allowance)
         first, last, limit = (display(name, value) for value in (found.first, found.last, found.limit))
         print(f"{name:<38}{first:>13}{last:>13}{limit:>13}{'  grows' if found.grows else ''}")
-        if found.grows and minutes >= JUDGED_MINUTES:
+        if found.grows and is_judged:
             failures.append(f"{name} has grown from {first} to {last}")
     return failures
 
@@ -117,7 +122,7 @@ def check_counters(sampler, minutes):
         print(f"{name:<64}{sampler.last(name):>13.0f}")
         windows = [[value for _, value in points]]
         if minutes >= JUDGED_MINUTES:
-            windows = trend.outer_thirds(after_warm_up(points, minutes))
+            windows = trend.outer_thirds(values_since(points, warm_up_seconds(minutes)))
         if any(window[-1] <= window[0] for window in windows):
             failures.append(f"robust_{name} has not risen, so the load has not had its intended effect")
     return failures
@@ -128,14 +133,14 @@ def check_alarms(sampler):
     return [f"{alarm} is still active" for alarm in sorted(sampler.alarms)]
 
 
-def check_log(node, startup_lines):
+def check_log(node, startup_lines, warnings=EXPECTED_WARNINGS):
     """Fails for errors, unexpected warnings, and lines without a level, such as those of a panic."""
     expected, unexpected, examples = Counter(), Counter(), {}
     lines = re.sub(r"\x1b\[[0-9;]*m", "", node.log()).splitlines()
     for number, line in enumerate(lines):
         found = LOG_LINE.match(line)
         level, text = found.groups() if found else (None, line)
-        patterns = STARTUP_WARNINGS | EXPECTED_WARNINGS if number < startup_lines else EXPECTED_WARNINGS
+        patterns = STARTUP_WARNINGS | warnings if number < startup_lines else warnings
         cause = next((name for name, pattern in patterns.items() if re.search(pattern, text)), None)
         if level == "WARN" and cause:
             expected[cause] += 1
