@@ -59,7 +59,7 @@ STEPS_packages := site packages kubernetes edge
 FULL_STEPS := $(foreach group,$(FULL_GROUPS),$(STEPS_$(group)))
 FULL_TARGETS := $(FULL_GROUPS:%=test-full-%)
 
-.PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak bench console screenshots pictures
+.PHONY: help run cluster local-embeddings test test-ci test-full fmt advisories release release-check soak soak-volume bench console screenshots pictures
 .PHONY: quick-build toolchain python-clients clients interop $(TEST_STEPS) $(CI_STEPS) $(FULL_STEPS) $(FULL_TARGETS) list-full-groups
 
 # The description of a target begins with one of these groups.
@@ -276,6 +276,11 @@ soak: build clients ## resilience: look for leaks and lost messages on SOAK_NODE
 	$(WITH_RELEASE_FLAGS) cargo build -q --release --locked -p history
 	$(PYTEST) -q tests/soak
 	$(WITH_RELEASE_BUILD) $(CACHE)/venv/bin/python tests/soak/soak.py --nodes $(SOAK_NODES) --minutes $(SOAK_MINUTES)
+
+soak-volume: build python-clients ## resilience: turn over full disks and a bucket under faults for SOAK_MINUTES (60), and check every record (needs root)
+	@scripts/install-peers.sh seaweedfs
+	$(PYTEST) -q tests/soak
+	$(WITH_RELEASE_BUILD) unshare --mount $(CACHE)/venv/bin/python tests/soak/volume.py --minutes $(SOAK_MINUTES)
 
 simulate: toolchain ## resilience: simulate a cluster under faults for each of the SEEDS (0..1000)
 	cargo run -q --profile simulation --locked -p simulation -- $(SEEDS)

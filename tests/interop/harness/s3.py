@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import urllib.parse
+import urllib.request
 import uuid
 import xml.etree.ElementTree as ElementTree
 from pathlib import Path
@@ -46,6 +47,7 @@ class S3:
         ports = {name: reserve_port() for name in names}
         ports["s3.port"] = port or ports["s3.port"]
         self.port, self.ports = ports["s3.port"], list(ports.values())
+        self.master_port = ports["master.port"]
         options = ports | {
             "dir": self.directory,
             "ip": host,
@@ -117,6 +119,12 @@ class S3:
 
     def delete(self, key):
         assert self.request("DELETE", key)[0] == 204
+
+    def vacuum(self, garbage_share):
+        """Frees the space of deleted objects, in the volumes in which they have at least this share."""
+        url = f"http://{self.host}:{self.master_port}/vol/vacuum?garbageThreshold={garbage_share}"
+        with urllib.request.urlopen(url, timeout=900) as response:
+            response.read()
 
     def pause(self):
         """Begins an outage in which requests get no answer."""
