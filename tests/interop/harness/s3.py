@@ -75,7 +75,8 @@ class S3:
         assert self.process.poll() is None, self.log.read_text()[-3000:]
         try:
             self.request("PUT", "")
-            return self.request("PUT", "ready", b"x" * 100_000)[0] == 200
+            # A new master can store one object, and then block all writes for 15 s while it adds volumes.
+            return all(self.request("PUT", "ready", b"x" * 100_000)[0] == 200 for _ in range(2))
         except OSError:
             return False
 
