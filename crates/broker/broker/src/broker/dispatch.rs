@@ -587,9 +587,9 @@ impl TenantHandle {
         broker.shared.presence.disconnect(&cx, conn);
 
         let mut state = broker.lock();
-        if has_will(&state.connections, &state.sessions, conn) {
-            // Detach the session as if the client had asked for it, so that its will is published
-            // after its earlier messages. That call takes the lock itself.
+        if self.order.is_pending(conn) || has_will(&state.connections, &state.sessions, conn) {
+            // Detach the session as if the client had asked for it, so that its will and its next
+            // connection follow its earlier messages. That call takes the lock itself.
             drop(state);
             self.detach_in_order(&mut cx, ReplyTo::silent(conn), DetachSession::default());
             state = broker.lock();

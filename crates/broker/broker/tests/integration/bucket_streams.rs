@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use broker_api::{
-    Alter, BucketSupport, Durability, PublishStage, Reply, Request, RequestError, Retention,
-    ShardRequest, StreamDeclaration, StreamRequest,
+    Alter, AttachSession, BucketSupport, Durability, Expiry, PublishStage, Reply, Request,
+    RequestError, Retention, SessionRequest, ShardRequest, StreamDeclaration, StreamRequest,
 };
 use model::budget::{MemoryBudget, MemoryClass};
 use model::record::DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
@@ -213,6 +213,32 @@ fn session_that_reconnects_and_subscribes_again_ends_no_wait() {
     let (mut broker, engine) = with_waiting_publish(|broker| connect(broker, 3));
     connect(&mut broker, 4);
     assert_eq!(engine.take_ended_waits(), 0);
+}
+
+/// The next connection would otherwise miss the rows of QoS 2, and store those messages again.
+#[test]
+fn session_awaits_the_writes_of_a_connection_that_has_ended_in_any_way() {
+    for end in [TestBroker::detach, TestBroker::disconnect] {
+        let (mut broker, engine) =
+            with_waiting_publish(|broker| drop(broker.attach(conn(2), "device", false, 10)));
+        end(&mut broker, conn(2));
+
+        let attach = AttachSession {
+            name: "device".into(),
+            clean: false,
+            expiry: Expiry::Never,
+            window: 10,
+            will: None,
+            claim: None,
+        };
+        let request_id = broker.start(conn(3), SessionRequest::Attach(attach));
+        broker.run_until_idle();
+        assert!(!broker.sink.replies.contains_key(&request_id));
+
+        engine.release_all();
+        broker.run_until_idle();
+        assert!(matches!(broker.sink.replies.get(&request_id), Some(Reply::SessionAttached(_))));
+    }
 }
 
 #[test]
