@@ -354,8 +354,8 @@ impl RequestContext<'_> {
     /// that other workers have already sent to it. No other client would receive those messages.
     pub(crate) fn reply_after_barrier(&mut self, conn: ConnId, request_id: RequestId, hops: u16) {
         let workers = self.shared.workers.load(Ordering::Relaxed).max(1);
-        // A worker forwards its output at the end of an iteration, so it has done so by the second
-        // visit.
+        // One iteration of a busy worker can cover both visits, so its end would come too late.
+        self.sink.flush();
         if hops >= 2 * workers {
             self.sink.reply(conn, request_id, Reply::Done);
             return;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use broker_api::{ConnId, Request, SessionRequest, SubscriptionGroup};
+use broker_api::{ConnId, Reply, Request, SessionRequest, SubscriptionGroup};
 use model::record::DeliveryGuarantee::{self, AtLeastOnce, AtMostOnce};
 
 use crate::harness::{TestBroker, TestConfig, conn, memory, message, payload, subscription};
@@ -225,6 +225,21 @@ fn group_gets_a_broadcast_when_a_member_leaves_before_its_slice() {
         }
         assert_eq!([broker.take(conn(4)), broker.take(conn(5))].concat(), ["all"]);
     }
+}
+
+#[test]
+fn member_leaves_its_group_only_after_the_other_worker_has_forwarded_its_output() {
+    let mut broker = TestBroker::new();
+    let group = Some(SubscriptionGroup::Named("g".into()));
+    let member =
+        broker_api::Subscribe { group, manual_ack: false, ..subscription(1, "all", false) };
+    broker.request(conn(4), SessionRequest::Subscribe(member));
+    broker.sink.flushes.clear();
+
+    let reply = broker.request(conn(4), SessionRequest::Unsubscribe(1));
+    assert!(matches!(reply, Some(Reply::Done)));
+    let earlier_replies = 0;
+    assert!(broker.sink.flushes.contains(&(conn(5).worker, earlier_replies)));
 }
 
 #[test]

@@ -67,6 +67,8 @@ pub struct RecordingSink {
     pub worker: u16,
     /// The connection of each session attach, and the worker that replied.
     pub attaches: Vec<(ConnId, u16)>,
+    /// The worker of each flush, and the number of replies at that time.
+    pub flushes: Vec<(u16, usize)>,
     /// The connections whose requests are suspended.
     pub suspended: Vec<ConnId>,
     /// Requests and deliveries skip the encoding, for tests of the memory that they share.
@@ -95,6 +97,9 @@ impl ConnectionSink for RecordingSink {
     }
     fn notice(&mut self, conn: ConnId, notice: Notice) {
         self.notices.push((conn, self.round_trips.notice(&notice)));
+    }
+    fn flush(&mut self) {
+        self.flushes.push((self.worker, self.replies.len()));
     }
     fn suspend_requests(&mut self, conn: ConnId, is_suspended: bool) {
         self.suspended.retain(|other| *other != conn);
