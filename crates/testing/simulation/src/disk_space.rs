@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use broker_api::ShardId;
-use consensus::simulation::sleep;
+use consensus::simulation::{elapsed, sleep};
 use storage_journal::sim::SimFs;
 
 use crate::limits::REPLICA_BYTES;
@@ -52,6 +52,7 @@ pub(crate) async fn fill(world: &World, nodes: &[usize], length: Duration) {
         let disk_bytes = machine.limits.disk_bytes as usize;
         machine.foreign_bytes = disk_bytes.saturating_sub(used_bytes(machine));
     }
+    world.state().filled_until = elapsed() + length;
 
     sleep(length).await;
     for &node in nodes {

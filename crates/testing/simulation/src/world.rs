@@ -416,6 +416,8 @@ pub(crate) struct State {
     pub(crate) has_only_handovers: bool,
     /// `true` while an operator takes a node or its role away, which can leave a shard with two voters.
     pub(crate) is_node_leaving: bool,
+    /// The time until which another program has last taken the free space of a disk.
+    pub(crate) filled_until: Duration,
     pub(crate) is_healed: bool,
     pub(crate) is_writing: bool,
     random: Random,
@@ -475,6 +477,7 @@ impl World {
             repeated_publishes: BTreeSet::new(),
             has_only_handovers: false,
             is_node_leaving: false,
+            filled_until: Duration::ZERO,
             is_healed: false,
             is_writing: true,
             random: Random::new(seed.into()),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use consensus::simulation::{elapsed, sleep, spawn};
 use history::Outcome;
+use tokio::sync::watch;
 
 use super::kafka::{self, Partition, Producer};
 use super::mqtt::{self, CLEAN, CONNACK, CONNECT, PUBACK, PUBLISH, QOS_1, string};
@@ -22,6 +23,8 @@ pub(super) const PARTITION: Partition = Partition(STREAM, 0);
 const NO_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The wait for an answer that the server does not owe.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The wait after which a burst that may have been refused without an answer is given up.
+const LONG_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
@@ -70,22 +73,42 @@ async fn produce(world: World, kind: Kind) {
         let server = world.process(node).expect("the node has accepted the connection");
 
         let mut connection = Connection { client, kind, socket };
+        let burst = watch::Sender::new(None);
         tokio::select! {
             biased;
-            _ = connection.run() => {}
-            () = give_up(&server, kind) => {}
+            _ = connection.run(&burst) => {}
+            () = give_up(&server, kind, &burst) => {}
         }
     }
 }
 
+/// The start of a burst that waits for its answers.
+#[derive(Clone, Copy)]
+struct Burst {
+    started_at: Duration,
+    /// The number of kernels that all shards had had by then.
+    kernels: u64,
+}
+
+impl Burst {
+    /// Returns `true` if a node can have repeated the burst after a failover, and the next leader
+    /// can have refused it for lack of space. The outcome of the first attempt is then unknown.
+    fn may_be_refused(self, world: &World) -> bool {
+        let had_full_disk = world.state().filled_until > self.started_at;
+        let had_failover = world.kernels() != self.kernels;
+        had_full_disk && had_failover && elapsed() > self.started_at + LONG_TIMEOUT
+    }
+}
+
 /// Returns when a connection that begins now can no longer expect its answers.
-async fn give_up(server: &Process, kind: Kind) {
+async fn give_up(server: &Process, kind: Kind, burst: &watch::Sender<Option<Burst>>) {
     let connected_at = elapsed();
     // The connections of a machine without power stay open.
     while server.is_alive() {
         // JetStream has no answer for a request that a node has given up with an unknown outcome.
         let had_long_outage = server.machine(|machine| machine.long_outage_at > Some(connected_at));
-        if kind == Kind::JetStreamWithId && had_long_outage {
+        let may_be_refused = burst.borrow().is_some_and(|it| it.may_be_refused(&server.world));
+        if kind == Kind::JetStreamWithId && (had_long_outage || may_be_refused) {
             return;
         }
         sleep(Duration::from_millis(500)).await;
@@ -99,7 +122,7 @@ struct Connection {
 }
 
 impl Connection {
-    async fn run(&mut self) -> Option<()> {
+    async fn run(&mut self, burst: &watch::Sender<Option<Burst>>) -> Option<()> {
         let world = self.client.world.clone();
         self.log_in().await?;
         self.socket.read_timeout = match self.kind {
@@ -113,6 +136,7 @@ impl Connection {
             let is_healed = world.state().is_healed;
             let length = if is_healed { 1 } else { 3 + world.below(4) };
             let kernels = world.kernels();
+            burst.send_replace(Some(Burst { started_at: elapsed(), kernels }));
             let mut numbers = Vec::new();
             for _ in 0..length {
                 let number = self.client.send(STREAM, None);
@@ -122,6 +146,7 @@ impl Connection {
             }
 
             self.await_answers(numbers).await?;
+            burst.send_replace(None);
             if world.kernels() != kernels {
                 world.count("bursts answered across a failover");
             }
