@@ -354,7 +354,8 @@ impl RequestContext<'_> {
     /// that other workers have already sent to it. No other client would receive those messages.
     pub(crate) fn reply_after_barrier(&mut self, conn: ConnId, request_id: RequestId, hops: u16) {
         let workers = self.shared.workers.load(Ordering::Relaxed).max(1);
-        // One iteration of a busy worker can cover both visits, so its end would come too late.
+        // The barrier visits each worker twice. A busy worker can handle both visits in one
+        // iteration, so it must forward its output now, and not at the end of that iteration.
         self.sink.flush();
         if hops >= 2 * workers {
             self.sink.reply(conn, request_id, Reply::Done);
