@@ -55,7 +55,7 @@ STEPS_performance := build interop-release console-fleet bench-instructions benc
 STEPS_compatibility := nats-differential natsgo kgo kafka-java serializers rabbitmq
 STEPS_resilience := crash-test power-test cluster-test
 STEPS_features := rocksdb embeddings fuzz
-STEPS_packages := site packages kubernetes edge
+STEPS_packages := site packages kubernetes edge macos
 FULL_STEPS := $(foreach group,$(FULL_GROUPS),$(STEPS_$(group)))
 FULL_TARGETS := $(FULL_GROUPS:%=test-full-%)
 
@@ -321,6 +321,9 @@ kubernetes: build clients ## releases: install, grow, roll, shrink, back up and 
 
 edge: build clients ## releases: build, measure and test the edge binary (MACHINE=aarch64)
 	ROBUST_EDGE_BIN=$$(scripts/edge.sh $(MACHINE)) $(WITH_RELEASE_BUILD) $(PYTEST) -s tests/packages/test_edge.py
+
+macos: toolchain console ## releases: compile and link the programs for macOS with Zig
+	scripts/macos.sh
 
 fuzz: toolchain ## checks: run every fuzz target for FUZZ_SECONDS (60)
 	scripts/fuzz.sh $(FUZZ_SECONDS)
