@@ -14,11 +14,10 @@ import hmac
 import json
 import os
 import pathlib
-import re
 import tempfile
 import time
 
-from benchlib.environment import build, log_progress, output_of, require_program, run
+from benchlib.environment import build, log_progress, output_of, run
 from benchlib.loads import robust_bench
 from benchlib.mqtt_client import time_retained_delivery, write_retained
 from benchlib.servers import start_robust
@@ -72,9 +71,9 @@ def train_recovery(binary, scratch, settings):
 
 
 def llvm_profdata():
-    """Returns the llvm-profdata that matches the LLVM version of rustc."""
-    version = re.search(r"LLVM version: (\d+)", output_of("rustc", "-vV")).group(1)
-    return require_program(f"llvm-profdata-{version}", f"llvm-{version}")
+    """Installs the llvm-profdata of the Rust toolchain. That of a distribution is too old for its profiles."""
+    run("rustup", "-q", "component", "add", "llvm-tools")
+    return pathlib.Path(output_of("rustc", "--print=target-libdir").strip()).parent / "bin/llvm-profdata"
 
 
 def main():

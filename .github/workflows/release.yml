@@ -45,12 +45,6 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version
-      - name: Install the llvm-profdata of the Rust toolchain, which is newer than Ubuntu's
-        run: |
-          make toolchain
-          rustup component add llvm-tools
-          version=$(rustc -vV | grep -oP 'LLVM version: \K\d+')
-          sudo ln -s "$(rustc --print target-libdir)/../bin/llvm-profdata" "/usr/local/bin/llvm-profdata-$version"
       - uses: actions/configure-pages@v5
         id: pages
         if: ${{ !vars.SITE_URL }}
