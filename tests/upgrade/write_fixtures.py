@@ -1,4 +1,4 @@
-"""Writes the stored formats of a single node, a cluster and their recovery with a given server, as fixtures."""
+"""Writes the stored formats of a single node, a cluster, their recovery and a bucket stream with a given server, as fixtures."""
 
 import argparse
 import contextlib
@@ -10,6 +10,7 @@ from pathlib import Path
 sys.path += [str(Path(__file__).resolve().parents[1] / name) for name in ("interop", "cluster")]
 
 from archive import FIXTURES  # noqa: E402
+from bucket import BucketServer  # noqa: E402
 from deployment import TOPOLOGIES, Deployment  # noqa: E402
 from recovery import Recovery  # noqa: E402
 from state import write_all  # noqa: E402
@@ -19,13 +20,15 @@ def write_fixture(kind, path):
     with tempfile.TemporaryDirectory() as directory:
         if kind == "recovery":
             servers, write = Recovery(directory), Recovery.write
+        elif kind == "bucket":
+            servers, write = BucketServer(directory), BucketServer.write
         else:
             servers, write = Deployment(directory, kind), write_all
         with contextlib.closing(servers):
             try:
                 write(servers)
             except BaseException:
-                print(servers.cluster.log(), file=sys.stderr)
+                print(getattr(servers, "cluster", servers).log(), file=sys.stderr)
                 raise
             servers.pack(path)
 
@@ -47,7 +50,7 @@ def main():
     options = parser.parse_args()
     os.environ["ROBUST_SERVER_BIN"] = str(options.server.resolve())
     FIXTURES.mkdir(exist_ok=True)
-    for kind in (*TOPOLOGIES, "recovery"):
+    for kind in (*TOPOLOGIES, "recovery", "bucket"):
         path = FIXTURES / f"{options.version}-{kind}.tar.xz"
         write_fixture(kind, path)
         print(f"wrote {path.name} ({path.stat().st_size // 1024} KiB)")
