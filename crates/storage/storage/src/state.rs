@@ -7,6 +7,7 @@
 //! subject_limit    the limit per subject
 //! mutation         idempotent state changes, as stored in the WAL
 //! producers        sequence checks for idempotent producers
+//! dedup            the recent message ids of a log
 //! transactions     open transactions and excluded offsets; planned_transactions for the planner
 //! writers          the producers, open transactions and message ids of a copied log
 //! log, log_table   the state of one log, and the table of all logs
@@ -77,6 +78,7 @@ pub mod catch_up;
 pub mod checkpoint_rows;
 mod conditions;
 mod cursors;
+mod dedup;
 mod dirty;
 mod dropped;
 mod flush;

@@ -11,7 +11,7 @@
 //! Deleted and unpinned offsets are kept in bitmaps beside the index. Offsets between batches have
 //! no records.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ use model::intern::Interner;
 
 use super::Location;
 use super::batch_index::{BatchIndex, BatchView};
+use super::dedup::DedupWindow;
 use super::mutation::{BatchMeta, LogRow};
 use super::offset_set::OffsetSet;
 use super::producers::ProducerState;
@@ -231,8 +232,7 @@ impl Extra {
             && deleted.last().is_none()
             && unpinned.last().is_none()
             && *counted_from == 0
-            && dedup.order.is_empty()
-            && dedup.seen.is_empty()
+            && dedup.is_empty()
             && readers.is_empty()
             && transactions.is_none()
             && sizes.is_none()
@@ -241,76 +241,6 @@ impl Extra {
 
 /// The floor and name of a cursor, ordered by floor.
 pub(super) type Reader = (Offset, Bytes);
-
-/// The recent message ids of a log, for deduplication.
-#[derive(Debug, Default)]
-pub(super) struct DedupWindow {
-    pub(super) seen: HashMap<u128, (Offset, i64)>,
-    order: VecDeque<(i64, u128)>,
-}
-
-/// A message id in a [`DedupWindow`], with the offset and the append time of its record.
-pub(super) struct DedupEntry {
-    pub(super) id: u128,
-    pub(super) offset: Offset,
-    pub(super) at_ms: i64,
-}
-
-/// Maximum number of message ids per log. Beyond it, the oldest are evicted.
-const DEDUP_IDS_MAX: usize = 1 << 20;
-/// The size toward which a log's window shrinks while the total over all logs exceeds its budget.
-const DEDUP_IDS_MAX_OVER_BUDGET: usize = 1024;
-
-impl DedupWindow {
-    /// Adds a message id, and returns those evicted for their age or number. `over_budget` means
-    /// that all logs together have too many; a large window then evicts two ids for each new one.
-    pub(super) fn push(
-        &mut self,
-        id: u128,
-        offset: Offset,
-        at_ms: i64,
-        window_ms: u64,
-        over_budget: bool,
-    ) -> Vec<u128> {
-        self.seen.insert(id, (offset, at_ms));
-        self.order.push_back((at_ms, id));
-
-        let window_start_ms = at_ms.saturating_sub_unsigned(window_ms);
-        let mut evicted = Vec::new();
-        while let Some((oldest_ms, oldest_id)) = self.order.front().copied() {
-            let is_expired = oldest_ms < window_start_ms;
-            let must_shrink = over_budget && evicted.len() < 2;
-            let max = if must_shrink { DEDUP_IDS_MAX_OVER_BUDGET } else { DEDUP_IDS_MAX };
-            if !is_expired && self.order.len() <= max {
-                break;
-            }
-
-            self.order.pop_front();
-            // An id that was added again stays until its newer entry is evicted.
-            if self.seen.get(&oldest_id).is_some_and(|(_, seen_ms)| *seen_ms == oldest_ms) {
-                if !is_expired {
-                    model::reached_limits::report("message ids in deduplication windows");
-                }
-                self.seen.remove(&oldest_id);
-                evicted.push(oldest_id);
-            }
-        }
-        evicted
-    }
-
-    /// Iterates over the ids in time order.
-    pub(super) fn iter(&self) -> impl Iterator<Item = DedupEntry> {
-        self.order.iter().filter_map(|&(at_ms, id)| {
-            let &(offset, newest_ms) = self.seen.get(&id)?;
-            (newest_ms == at_ms).then_some(DedupEntry { id, offset, at_ms })
-        })
-    }
-
-    /// Restores the time order after the ids were loaded in key order.
-    pub(super) fn sort(&mut self) {
-        self.order.make_contiguous().sort_unstable();
-    }
-}
 
 static NO_EXTRA: std::sync::LazyLock<Extra> = std::sync::LazyLock::new(Extra::default);
 
@@ -355,6 +285,7 @@ impl<P: Location> Log<P> {
         self.row.status != RowStatus::Partial && !self.row.dropped
     }
 
+    #[inline]
     pub(super) fn extra(&self) -> &Extra {
         self.extra.as_deref().unwrap_or(&NO_EXTRA)
     }
@@ -885,7 +816,25 @@ impl<P: Location> Log<P> {
             unmeasured_from: self.sizes().first_unknown(),
             uncounted_end: has_uncounted.then_some(counted_from),
             stored_bytes: self.bytes,
-            pinned_bytes: self.bytes.saturating_sub(self.visible_bytes),
+            pinned_bytes: self.pinned_bytes(),
+        }
+    }
+
+    /// Estimates the size of the batches that are kept only for cursors and queues.
+    fn pinned_bytes(&self) -> u64 {
+        let hidden_bytes = self.bytes.saturating_sub(self.visible_bytes);
+        if hidden_bytes == 0 {
+            return 0;
+        }
+
+        // An extent is freed as a whole, so its expired part stays even if nothing pins it.
+        let first = self.row.first;
+        match self.extent_from(first) {
+            Some(extent) if extent.base < first && !self.is_needed(extent.base, first - 1) => {
+                let expired_bytes = u64::from(extent.bytes) - extent.bytes_from(first);
+                hidden_bytes.saturating_sub(expired_bytes)
+            }
+            _ => hidden_bytes,
         }
     }
 
@@ -978,14 +927,6 @@ impl<P: Location> Log<P> {
                 transactions.counted = transactions.excluded.without(&extra.deleted);
             }
         }
-    }
-}
-
-impl DedupWindow {
-    /// Restores an id from a checkpoint.
-    pub(super) fn load(&mut self, id: u128, offset: Offset, at_ms: i64) {
-        self.seen.insert(id, (offset, at_ms));
-        self.order.push_back((at_ms, id));
     }
 }
 

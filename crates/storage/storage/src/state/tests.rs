@@ -45,6 +45,25 @@ fn trimmed_part_of_an_extent_is_not_needed() {
 }
 
 #[test]
+fn trimmed_part_of_an_extent_counts_as_pinned_only_for_a_cursor_in_it() {
+    let (mut state, extent) = two_logs();
+    let log = LogId(1);
+    let cursor_at = |floor| Mutation::Cursor {
+        name: Bytes::from_static(b"reader"),
+        log,
+        state: Some(CursorState { floor, ..CursorState::default() }),
+    };
+    state.add_extent(log, extent);
+    state.apply(&cursor_at(2));
+    state.apply(&Mutation::Log(LogRow { first: 3, next: 10, ..LogRow::none(log) }));
+    assert!(state.bounds(log).expect("exists").pinned_bytes > 0);
+
+    state.apply(&cursor_at(3));
+    let bounds = state.bounds(log).expect("exists");
+    assert_eq!((bounds.stored_bytes, bounds.pinned_bytes), (9, 0));
+}
+
+#[test]
 fn deleted_set_is_trimmed_with_the_log_start() {
     let (mut state, extent) = two_logs();
     let deleted = |state: &mut State<Bytes>| {

@@ -12,7 +12,8 @@
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
 
-use super::log::{DedupEntry, DedupWindow, Extra, Log};
+use super::dedup::{DedupEntry, DedupWindow};
+use super::log::{Extra, Log};
 use super::memory_usage::EntryKind;
 use super::producers::{ProducerBatch, ProducerState};
 use super::{Location, RowKey, State};
