@@ -37,7 +37,7 @@ mod staged;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -159,12 +159,8 @@ pub struct Uploader {
 
 /// The thread of an uploader. Dropping the handle ends it after its current step, without waiting.
 #[derive(Debug)]
-pub struct UploaderHandle(Arc<AtomicBool>);
-
-impl Drop for UploaderHandle {
-    fn drop(&mut self) {
-        self.0.store(true, Ordering::Release);
-    }
+pub struct UploaderHandle {
+    _running: mpsc::Sender<()>,
 }
 
 impl Uploader {
@@ -221,8 +217,7 @@ impl Uploader {
     ///
     /// Returns the I/O error if the thread cannot be started.
     pub fn spawn(mut self) -> io::Result<UploaderHandle> {
-        let is_stopped = Arc::new(AtomicBool::new(false));
-        let handle = UploaderHandle(is_stopped.clone());
+        let (running, stopped) = mpsc::channel();
         self.upload_time = UPLOAD_TIME;
 
         // If a copy from an origin is unfinished, raise its alarm now. The first step reports it
@@ -235,7 +230,7 @@ impl Uploader {
 
         thread::Builder::new().name("uploader".into()).spawn(move || {
             let mut failures = 0;
-            while !is_stopped.load(Ordering::Acquire) {
+            while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
                 let result = self.step();
                 failures = if result.is_ok() { 0 } else { RETRY_INTERVALS_MAX.min(failures + 1) };
                 match result {
@@ -245,30 +240,40 @@ impl Uploader {
                         self.tier.wait_for_backlog(IMAGE_POLL_INTERVAL)
                     }
                     Ok(false) => self.tier.wait_for_backlog(IDLE_INTERVAL),
-                    Err(_) => thread::sleep(self.tier.options.retry_interval * failures),
+                    // A stop ends this pause, so that the fault does not outlast the leadership.
+                    Err(_) => _ = stopped.recv_timeout(self.tier.options.retry_interval * failures),
                 }
             }
 
             self.tier.set_upload_fault(None);
             self.tier.set_warning(None);
         })?;
-        Ok(handle)
+        Ok(UploaderHandle { _running: running })
     }
 
     /// Uploads some objects and deletes some. Returns `true` if it did any work.
     ///
     /// # Errors
     ///
-    /// Returns a description of the failure, which is also the [fault](ObjectTier::fault) of the
-    /// tier until a step succeeds.
+    /// Returns a description of the failure. Unless the leadership has ended, that is also the
+    /// [fault](ObjectTier::fault) of the tier until a step succeeds.
     pub fn step(&mut self) -> Result<bool, String> {
         if self.pending.is_empty() {
             self.pending = self.add_staged_pass(self.tier.take_backlog()).into();
         }
 
         let pending_before = self.pending.clone();
-        let result = self.try_step().map_err(|error| error.to_string());
-        self.report_status(&result);
+        let result = self.try_step();
+        // These errors say nothing about the store. If a write is in doubt because the disk has
+        // failed, the next step reports that.
+        let is_interrupted = matches!(
+            result,
+            Err(UploadError::Commit(SubmitError::NotLeader | SubmitError::InDoubt))
+        );
+        let result = result.map_err(|error| error.to_string());
+        if !is_interrupted {
+            self.report_status(&result);
+        }
 
         // The next step repeats the work in a new epoch, which cleans up after the failure.
         if result.is_err() {

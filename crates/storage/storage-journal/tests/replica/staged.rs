@@ -127,6 +127,23 @@ fn returning_leader_accepts_that_another_has_released_its_uncommitted_object() {
 }
 
 #[test]
+fn end_of_the_leadership_is_no_fault_of_the_tier() {
+    let tier = tier(1, &SimStore::default());
+    let leader = Node::open(SimFs::new(1), Options { tier: Some(tier), ..options() });
+    let engine = leader.lead();
+    let policy = RetentionPolicy { bucket_stream: Some(1), ..Default::default() };
+    for write in [create(WriteMode::Durable), write(Op::SetRetention { log: LOG, policy })] {
+        leader.commit(engine.as_ref(), write).expect("creates");
+    }
+    let mut uploader = uploader(&leader, &engine);
+
+    leader.replica.resign();
+    let error = uploader.step().expect_err("it cannot begin an epoch");
+    assert!(error.contains("no longer the leader"), "{error}");
+    assert_eq!(tier.fault(), None);
+}
+
+#[test]
 fn new_replica_copies_only_placeholders() {
     let store = SimStore::default();
     let (leader, _) = staged(&store, 60);
