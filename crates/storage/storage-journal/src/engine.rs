@@ -46,7 +46,6 @@ use crate::writer::syncer::Syncer;
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The disk-based storage engine.
-#[derive(Debug)]
 pub struct JournalEngine {
     read_state: Arc<ReadState>,
     status: Arc<WriterStatus>,
@@ -59,6 +58,13 @@ pub struct JournalEngine {
     pins: Arc<FilePins>,
     /// `None` if a replica owns the directory.
     _lock: Option<Box<dyn Lock>>,
+}
+
+/// Omits the fields, which reach the index of all logs.
+impl std::fmt::Debug for JournalEngine {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("JournalEngine").finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug)]

@@ -36,7 +36,6 @@ use crate::wal::{BatchLocation, Clocks, Segments};
 use crate::write_throttle::WriteThrottle;
 
 /// The index and the stores that queries read from.
-#[derive(Debug)]
 pub(crate) struct ReadState {
     state: RwLock<State<BatchLocation>>,
     segments: Segments,
@@ -69,6 +68,13 @@ pub(crate) struct ReadState {
     pub(crate) file_ids: FileIds,
     /// The object tier. It is set when the directory is opened for writing.
     pub(crate) tier: OnceLock<Option<&'static ObjectTier>>,
+}
+
+/// Omits the fields, which reach the index of all logs.
+impl std::fmt::Debug for ReadState {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("ReadState").finish_non_exhaustive()
+    }
 }
 
 /// The place of the first batches in a range of offsets, for a copy.

@@ -64,11 +64,17 @@ const METADATA_BYTES_MAX: usize = 1 << 10;
 const WAITING_READERS_MAX: usize = 16_384;
 
 /// One replica of a shard on the disk-based engine.
-#[derive(Debug)]
 pub struct JournalReplica {
     shared: Arc<Shared>,
     executor: Arc<Executor>,
     thread: Mutex<Option<thread::JoinHandle<()>>>,
+}
+
+/// Omits the fields, which reach the index of all logs.
+impl std::fmt::Debug for JournalReplica {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.debug_struct("JournalReplica").finish_non_exhaustive()
+    }
 }
 
 impl JournalReplica {
