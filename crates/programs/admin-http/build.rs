@@ -1,16 +1,16 @@
-//! Embeds the files of the web console.
+//! Embeds the files of the web console, and the OpenAPI document.
 
 use std::io;
 
 fn main() -> io::Result<()> {
     println!("cargo::rerun-if-changed=build.rs");
     #[cfg(feature = "standard")]
-    console::embed()?;
+    embed::console().and_then(|()| embed::openapi())?;
     Ok(())
 }
 
 #[cfg(feature = "standard")]
-mod console {
+mod embed {
     use std::env::var_os;
     use std::fs::{self, File};
     use std::io::{self, Write};
@@ -24,9 +24,10 @@ mod console {
     const DIRECTORY: &str = "ROBUST_CONSOLE_DIR";
     /// The page that is embedded if the console has not been built.
     const PLACEHOLDER: &str = "src/console_missing.html";
+    const OPENAPI: &str = "../../../docs/reference/openapi.json";
 
     /// Compresses each file of the console, and writes the table that `src/console.rs` includes.
-    pub(super) fn embed() -> io::Result<()> {
+    pub(super) fn console() -> io::Result<()> {
         println!("cargo::rerun-if-env-changed={DIRECTORY}");
         println!("cargo::rerun-if-changed={PLACEHOLDER}");
         let root =
@@ -41,17 +42,30 @@ mod console {
             files.push(("/index.html".to_owned(), PLACEHOLDER.into()));
         }
 
-        let out = PathBuf::from(var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?);
         let mut table = String::from("&[\n");
         for (number, (name, source)) in files.iter().enumerate() {
-            let compressed = File::create(out.join(format!("{number}.gz")))?;
-            let mut encoder = GzEncoder::new(compressed, Compression::best());
-            encoder.write_all(&fs::read(source)?)?;
-            encoder.finish()?;
+            compress(source, &format!("{number}.gz"))?;
             let bytes = format!("include_bytes!(concat!(env!(\"OUT_DIR\"), \"/{number}.gz\"))");
             table += &format!("    ({name:?}, {bytes}),\n");
         }
-        fs::write(out.join("console_files.rs"), table + "]\n")
+        fs::write(output_path("console_files.rs")?, table + "]\n")
+    }
+
+    /// Compresses the document that `src/api/openapi.rs` includes.
+    pub(super) fn openapi() -> io::Result<()> {
+        println!("cargo::rerun-if-changed={OPENAPI}");
+        compress(Path::new(OPENAPI), "openapi.json.gz")
+    }
+
+    fn compress(source: &Path, name: &str) -> io::Result<()> {
+        let mut encoder = GzEncoder::new(File::create(output_path(name)?)?, Compression::best());
+        encoder.write_all(&fs::read(source)?)?;
+        encoder.finish().map(drop)
+    }
+
+    fn output_path(name: &str) -> io::Result<PathBuf> {
+        let directory = var_os("OUT_DIR").ok_or(io::ErrorKind::NotFound)?;
+        Ok(Path::new(&directory).join(name))
     }
 
     /// Reruns this script when the directory changes. Cargo treats a missing path as changed in

@@ -36,7 +36,7 @@
 //! dead_letters     the history or the failure of a dead letter
 //! audit_hook       records changes, reads and denials in the audit log
 //! error            error responses
-//! openapi          the OpenAPI document, generated from the routes; small builds omit it
+//! openapi          the OpenAPI document, which openapi_generator derives from the routes; small builds omit it
 //! ```
 //!
 //! A handler reaches the broker in one of two ways (`docs/internals/broker.md`):
@@ -80,6 +80,8 @@ mod ndjson;
 mod objects;
 #[cfg(feature = "standard")]
 mod openapi;
+#[cfg(feature = "openapi-generator")]
+mod openapi_generator;
 mod pagination;
 mod request_limits;
 mod response_memory;
@@ -119,8 +121,8 @@ pub use history::sampler::start_history;
 use home::with_forwarding;
 #[cfg(feature = "standard")]
 pub use monitoring::system_service;
-#[cfg(feature = "standard")]
-pub use openapi::openapi;
+#[cfg(feature = "openapi-generator")]
+pub use openapi_generator::generate_openapi;
 pub(super) use request_limits::RequestLimits;
 pub(super) use response_memory::{ResponseMemory, charge_response};
 #[cfg(feature = "standard")]

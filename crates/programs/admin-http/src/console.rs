@@ -16,6 +16,7 @@ use bytes::Bytes;
 use flate2::read::GzDecoder;
 
 use super::{ServerStatus, api, path_prefix};
+use crate::blocking::spawn_blocking;
 
 /// The URL path and the compressed content of each file.
 static FILES: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/console_files.rs"));
@@ -127,7 +128,7 @@ async fn find(directory: Option<&Path>, path: &str) -> Option<Content> {
         let bytes = std::fs::read(file).ok()?;
         Some(Content { hash: hash_of(&bytes), bytes: bytes.into(), plain: None })
     };
-    tokio::task::spawn_blocking(read).await.ok()?
+    spawn_blocking(read).await.ok()?
 }
 
 fn hash_of(bytes: &[u8]) -> u64 {

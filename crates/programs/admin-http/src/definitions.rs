@@ -12,10 +12,10 @@ use broker::Tenants;
 use bytes::Bytes;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::api::management;
+use crate::blocking::spawn_blocking;
 use crate::{ClusterFront, ServerStatus};
 
 /// Maximum number of times that a leader tries an import, and the pause between two attempts. The

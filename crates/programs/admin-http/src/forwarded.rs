@@ -17,6 +17,7 @@ use super::listener::HttpServer;
 use super::metrics::totals;
 use super::stream::HttpStream;
 use super::{Peer, ServerStatus, router};
+use crate::blocking::spawn_blocking;
 use node::cluster::messages::{AdminRequest, AdminStream, Announcement, HttpClient, receive, send};
 
 /// Maximum number of connections that wait for the kernel's thread.
@@ -165,7 +166,7 @@ async fn serve_stream(
         }
         AdminRequest::ClearDamage => {
             let tenants = services()?.tenants.clone();
-            let cleared = tokio::task::spawn_blocking(move || tenants.clear_damage());
+            let cleared = spawn_blocking(move || tenants.clear_damage());
             send(&mut stream, &cleared.await?).await
         }
         AdminRequest::AcceptClock => {
@@ -181,20 +182,17 @@ async fn serve_stream(
         AdminRequest::TierFault => {
             let tenants = services()?.tenants.clone();
             let stores = status.state.object_storage.clone();
-            let fault = tokio::task::spawn_blocking(move || {
-                node::monitor::shard_tier_fault(&stores, &tenants)
-            });
+            let fault = spawn_blocking(move || node::monitor::shard_tier_fault(&stores, &tenants));
             send(&mut stream, &fault.await?).await
         }
         AdminRequest::DailyUsage(range) => {
             let tenants = services()?.tenants.clone();
-            let rows =
-                tokio::task::spawn_blocking(move || crate::api::daily_usage_of(&tenants, &range));
+            let rows = spawn_blocking(move || crate::api::daily_usage_of(&tenants, &range));
             send(&mut stream, &rows.await?).await
         }
         AdminRequest::Usage => {
             let tenants = services()?.tenants.clone();
-            let usage = tokio::task::spawn_blocking(move || super::usage::of_kernel(&tenants));
+            let usage = spawn_blocking(move || super::usage::of_kernel(&tenants));
             send(&mut stream, &usage.await?).await
         }
         #[cfg(feature = "standard")]

@@ -26,6 +26,7 @@
 
 mod alarms;
 mod api;
+mod blocking;
 mod connections;
 #[cfg(feature = "standard")]
 mod console;
@@ -69,8 +70,8 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 pub use alarms::report_alarms;
-#[cfg(feature = "standard")]
-pub use api::openapi;
+#[cfg(feature = "openapi-generator")]
+pub use api::generate_openapi;
 #[cfg(feature = "standard")]
 pub use api::system_service;
 pub use api::{flush_history, serve_sandbox_job, start_history};

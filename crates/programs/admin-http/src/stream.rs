@@ -13,6 +13,8 @@ use tokio_rustls::server::TlsStream;
 
 use node::net::tls::CertificateStore;
 
+use crate::blocking::spawn_blocking;
+
 /// Completes when the client certificate of a connection is revoked.
 type Revocation = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 
@@ -45,7 +47,7 @@ async fn handshake(
         let permit = STEPS.acquire().await;
         let waker = Waker::from(ready.clone());
         // The handshake moves to the other thread for one poll, and comes back with the outcome.
-        let step = tokio::task::spawn_blocking(move || {
+        let step = spawn_blocking(move || {
             let outcome = Pin::new(accept.as_mut()).poll(&mut Context::from_waker(&waker));
             drop(permit);
             (accept, outcome.map_ok(Box::new))

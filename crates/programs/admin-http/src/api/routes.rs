@@ -109,9 +109,8 @@ pub(super) struct Route {
     /// The path below `/api/v1`.
     pub(super) path: String,
     pub(super) methods: MethodRouter<Arc<ServerStatus>>,
-    /// Builds the route's part of the OpenAPI document. That takes longer than the rest of the
-    /// server's start, so it waits for the first request of the document.
-    #[cfg(feature = "standard")]
+    /// Builds the route's part of the OpenAPI document.
+    #[cfg(feature = "openapi-generator")]
     pub(super) describe: fn() -> utoipa_axum::router::UtoipaMethodRouter,
 }
 
@@ -132,7 +131,7 @@ macro_rules! route_of {
                 answered_by: [<ANSWERED_BY_ $handler:upper>],
                 path: [<__path_ $handler>]::path(),
                 methods,
-                #[cfg(feature = "standard")]
+                #[cfg(feature = "openapi-generator")]
                 describe: || {
                     // The macro needs a handler of this name, but the document never calls it.
                     let $handler = ();

@@ -18,6 +18,7 @@ use security::{Action, Permissions};
 use tokio::sync::Semaphore;
 
 use super::{AnsweredBy, ApiContext, ApiResult, HttpError, RouteGroup, sandbox};
+use crate::blocking::spawn_blocking;
 use crate::erased_handler::erased;
 
 const PREFIX: &str = "/schema-registry";
@@ -79,11 +80,11 @@ pub(super) async fn decode(
     payloads: Vec<Option<Bytes>>,
 ) -> Option<Vec<(usize, String)>> {
     let decoder = Decoder::of(cx, stream)?;
-    let job = tokio::task::spawn_blocking(move || decoder.job(&payloads));
+    let job = spawn_blocking(move || decoder.job(&payloads));
     let job = job.await.ok()??;
     let slot = tokio::time::timeout(DECODE_WAIT, sandbox::slot(cx)).await.ok()?;
     let runner = slot.runner();
-    tokio::task::spawn_blocking(move || runner.run(sandbox::DECODE_PAYLOADS, &job)).await.ok()?.ok()
+    spawn_blocking(move || runner.run(sandbox::DECODE_PAYLOADS, &job)).await.ok()?.ok()
 }
 
 /// Runs the jobs of one request.
@@ -191,7 +192,7 @@ pub(super) async fn run(cx: &ApiContext, call: RegistryCall) -> Result<String, A
         let analyzer = analyzer.clone();
         let (registry, permissions) = open(cx).ok_or_else(internal)?;
         let RegistryCall { method, path, query, body } = call.clone();
-        let outcome = tokio::task::spawn_blocking(move || {
+        let outcome = spawn_blocking(move || {
             let _permit = permit;
             let request = ApiRequest {
                 method: method.as_str(),

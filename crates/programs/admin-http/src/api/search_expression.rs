@@ -15,6 +15,7 @@ use service::task::InputRecord;
 
 use super::encoding::{from_content, headers_of, text, to_content};
 use super::{ApiContext, ApiResult, HttpError, sandbox};
+use crate::blocking::spawn_blocking;
 
 /// Maximum length of the reason for a failure, in characters. It can quote a payload.
 const REASON_CHARS_MAX: usize = 300;
@@ -143,7 +144,7 @@ impl<'a> Evaluator<'a> {
         let expression = self.expression.to_owned();
         #[cfg(feature = "standard")]
         let decoder = self.decoder.clone();
-        let run = tokio::task::spawn_blocking(move || {
+        let run = spawn_blocking(move || {
             let job = ExpressionJob {
                 expression,
                 records: messages.iter().map(|message| Candidate::of(message)).collect(),

@@ -16,6 +16,7 @@ use storage::SubjectSpan;
 
 use super::encoding::{spelled, text};
 use super::{ApiContext, ApiResult, HttpError};
+use crate::blocking::spawn_blocking;
 
 /// The size of the first batch of a source. Most sources contribute little to a page.
 const BATCH_MIN: usize = 2;
@@ -271,7 +272,7 @@ pub(super) async fn run_blocking<T: Send + 'static>(
     cx: ApiContext,
     work: impl FnOnce(&ApiContext) -> ApiResult<T> + Send + 'static,
 ) -> ApiResult<T> {
-    tokio::task::spawn_blocking(move || work(&cx)).await?
+    spawn_blocking(move || work(&cx)).await?
 }
 
 #[cfg(test)]

@@ -23,6 +23,7 @@ use super::encoder::MetricsEncoder;
 use super::nodes::{NodeMetrics, measure_load};
 use super::recording::Recording;
 use super::{ServerCollector, prepare};
+use crate::blocking::spawn_blocking;
 use crate::{ClusterFront, ServerStatus};
 use node::cluster::messages::{AdminStream, receive, send};
 use node::cluster::settings::NodeSettings;
@@ -89,7 +90,7 @@ async fn own_metrics(status: &Arc<ServerStatus>) -> NodeMetrics {
 
 async fn own_settings(status: &ServerStatus) -> io::Result<NodeSettings> {
     let manager = status.node().ok_or(io::ErrorKind::NotConnected)?.config.clone();
-    let reading = tokio::task::spawn_blocking(move || {
+    let reading = spawn_blocking(move || {
         let mut settings = NodeSettings::new(manager.shared_settings());
         settings.overridden = manager.current().history.values.into_keys().collect();
         settings.other_site.clone_from(&manager.at_startup().cluster.other_site);

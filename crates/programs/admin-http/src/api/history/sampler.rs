@@ -13,13 +13,14 @@ use bytes::Bytes;
 use config::Config;
 use driver::ConnectionSnapshot;
 use security::TenantName;
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 
 use super::figures::{self, Kind, values};
 use super::series::WINDOW_MS;
 use super::{HistoryStore, Key, Measurement, persistence};
 use crate::api::routes::connections::ConnectionScan;
 use crate::api::routes::overview;
+use crate::blocking::spawn_blocking;
 use crate::metrics::totals;
 use crate::{ServerStatus, Services};
 

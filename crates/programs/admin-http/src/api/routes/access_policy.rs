@@ -7,6 +7,7 @@ use security::{Grant, Identity, ResourceKind};
 
 use super::prelude::*;
 use crate::api::encoding::{filter, spelled};
+use crate::blocking::spawn_blocking;
 use config::spelling;
 
 /// Maximum memory of one list of grants from the administrator of a tenant. It ends the parsing, because
@@ -60,7 +61,7 @@ pub(super) async fn commit_change<T: Send + 'static>(
     let broker = cx.services()?.broker.clone();
     let actor = cx.actor();
     let now = read_clocks().unix_ms;
-    let changed = tokio::task::spawn_blocking(move || change(&broker, actor, now)).await?;
+    let changed = spawn_blocking(move || change(&broker, actor, now)).await?;
 
     cx.prune_login_sessions()?;
     crate::shards::await_applied(&cx.services()?.broker).await;

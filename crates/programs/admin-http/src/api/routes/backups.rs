@@ -8,6 +8,7 @@ use storage_object::backup::{
 };
 
 use super::prelude::*;
+use crate::blocking::spawn_blocking;
 
 /// The area of `admin` grants.
 const AREA: &str = "backups";
@@ -28,7 +29,7 @@ fn not_configured() -> HttpError {
 /// Reads the list of backups from their store. It is empty if none is configured.
 async fn all(cx: &ApiContext) -> ApiResult<Vec<Backup>> {
     let Some(backups) = configured(cx) else { return Ok(Vec::new()) };
-    let listed = tokio::task::spawn_blocking(move || backups.repository().list()).await;
+    let listed = spawn_blocking(move || backups.repository().list()).await;
     let listed = listed.map_err(|_| HttpError::internal())?.map_err(|error| {
         HttpError::new(Code::Unavailable, format!("failed to list the backups: {error}"))
     })?;

@@ -9,6 +9,7 @@ use security::{Action, Denial, ResourceKind};
 use super::prelude::*;
 use super::resource_policies::denied;
 use crate::api::encoding::text;
+use crate::blocking::spawn_blocking;
 
 /// The area of `admin` grants that shows the users of clients.
 const AREA: &str = "connections";
@@ -18,7 +19,7 @@ define_routes!(list_captures, end_captures);
 async fn find(cx: &ApiContext, query: CaptureQuery) -> ApiResult<Vec<CaptureStatus>> {
     let broker = cx.broker().clone();
     let conn = cx.with_handle(|_, conn| conn);
-    Ok(tokio::task::spawn_blocking(move || broker.group_captures(conn, &query)).await?)
+    Ok(spawn_blocking(move || broker.group_captures(conn, &query)).await?)
 }
 
 fn view(status: &CaptureStatus, shows_user: bool) -> Capture {
@@ -91,7 +92,7 @@ async fn end_captures(
     let home = cx.broker().clone();
     let group = Bytes::from(name.clone());
     let selected = stream.clone().map(Bytes::from);
-    let found = tokio::task::spawn_blocking(move || home.captures_to_end(&group, selected)).await?;
+    let found = spawn_blocking(move || home.captures_to_end(&group, selected)).await?;
     let captures = found.ok_or_else(|| HttpError::not_found("group", &name))?;
     if let Some(stream) = &stream
         && captures.is_empty()
@@ -103,6 +104,6 @@ async fn end_captures(
     let views = stream.as_deref().unwrap_or("all views");
     let action = format!("end capture of {views} for group {name}");
     broker.audit_change(&caller, action, read_clocks().unix_ms);
-    tokio::task::spawn_blocking(move || broker.end_group_captures(&captures)).await??;
+    spawn_blocking(move || broker.end_group_captures(&captures)).await??;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -18,6 +18,7 @@ use storage::ReadError;
 use super::prelude::*;
 use super::{connections, sessions, subscriptions};
 use crate::api::subject_scan::run_blocking;
+use crate::blocking::spawn_blocking;
 
 /// The area of `admin` grants, which clients share with connections.
 const AREA: &str = "connections";
@@ -150,7 +151,7 @@ async fn show(cx: ApiContext, Path(name): Path<String>) -> ApiResult<Json<Client
     let reader = cx.clone();
     let wanted = name.clone();
     let FoundClient { record, session, conns, was_online } =
-        tokio::task::spawn_blocking(move || find(reader.broker(), &wanted)).await??;
+        spawn_blocking(move || find(reader.broker(), &wanted)).await??;
 
     let mut traffic = record.traffic.clone();
     let mut open = Vec::new();

@@ -4,6 +4,7 @@ use admin_api::{ConfigChange, ConfigKey, ConfigReload, ConfigRollback, ConfigVal
 use driver::read_clocks;
 
 use super::prelude::*;
+use crate::blocking::spawn_blocking;
 use config::{HistoryEntry, ReloadMode, ValueSource};
 use node::reload::{ChangeError, ConfigManager, ReloadResult};
 
@@ -43,7 +44,7 @@ async fn alter(
 
     let actor = cx.user().to_owned();
     let now = read_clocks().unix_ms;
-    let changed = tokio::task::spawn_blocking(move || {
+    let changed = spawn_blocking(move || {
         change(&manager, &actor, now)?;
         Ok(manager.history().pop())
     });
@@ -93,7 +94,7 @@ async fn change(
 async fn reload(cx: ApiContext) -> ApiResult<Json<ConfigReload>> {
     let manager = cx.require_alter(AREA)?.config.clone();
     let audited = cx.begin_server_audit("reload configuration".to_owned())?;
-    let reloaded = tokio::task::spawn_blocking(move || manager.reload()).await?;
+    let reloaded = spawn_blocking(move || manager.reload()).await?;
     audited.end(reloaded.is_err());
     let ReloadResult { changed, requires_restart } =
         reloaded.map_err(|error| HttpError::invalid(error.to_string()))?;

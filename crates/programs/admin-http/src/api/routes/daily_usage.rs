@@ -8,6 +8,7 @@ use node::cluster::messages::{AdminRequest, UsageRange};
 
 use super::prelude::*;
 use super::usage::ask_data_shards;
+use crate::blocking::spawn_blocking;
 
 const DAY_SECONDS: u64 = 86_400;
 
@@ -87,7 +88,7 @@ async fn list(cx: ApiContext, request: ListQuery<DayRange>) -> ApiResult<Json<Pa
 
     let mut rows: Vec<DailyUsage> =
         ask_data_shards(cx.status(), &AdminRequest::DailyUsage(range.clone())).await?;
-    let local_rows = tokio::task::spawn_blocking(move || daily_usage_of(&tenants, &range)).await?;
+    let local_rows = spawn_blocking(move || daily_usage_of(&tenants, &range)).await?;
     rows.extend(local_rows);
 
     let position = |row: &DailyUsage| format!("{}/{}", row.day, row.tenant);

@@ -17,6 +17,7 @@ use super::consumers::{call_consumer, operate};
 use super::prelude::*;
 use super::{captures, members};
 use crate::api::encoding::text;
+use crate::blocking::spawn_blocking;
 use node::registry::protocols;
 
 define_routes!(list, show, remove);
@@ -155,7 +156,7 @@ async fn count_lags(cx: &ApiContext, positions: &[GroupPosition]) -> ApiResult<V
     }
     let broker = cx.broker().clone();
     let positions = positions.to_vec();
-    Ok(tokio::task::spawn_blocking(move || broker.lags_at(&positions)).await?)
+    Ok(spawn_blocking(move || broker.lags_at(&positions)).await?)
 }
 
 /// Returns the position of one of a group's shared consumers, if it exists and the caller can see it.

@@ -16,6 +16,7 @@ use super::prelude::*;
 use crate::api::encoding::{from_content, text};
 use crate::api::jetstream;
 use crate::api::key_value::{KeyValueStore, bucket_named, entry, invalid_key};
+use crate::blocking::spawn_blocking;
 use node::registry::protocols::key_value::{
     Bucket, BucketSettings, HISTORY_MAX, Operation, STREAM_PREFIX, is_valid_key,
 };
@@ -121,7 +122,7 @@ async fn subjects_after(
     };
 
     let search = move || index.subjects(&log, &all, after.as_ref(), KEY_BATCH);
-    let found = tokio::task::spawn_blocking(search).await?;
+    let found = spawn_blocking(search).await?;
     let found = found.map_err(|error| store.failed(error.into()))?;
     Ok(found.into_iter().map(|(subject, _)| subject).collect())
 }

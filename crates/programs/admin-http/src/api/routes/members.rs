@@ -19,6 +19,7 @@ use super::connections::{self, read_id_on};
 use super::lag::key_of;
 use super::prelude::*;
 use crate::api::encoding::text;
+use crate::blocking::spawn_blocking;
 use node::monitor::consumer_ref;
 
 /// The area of `admin` grants. A member reveals what the list of connections does.
@@ -117,7 +118,7 @@ async fn ids_of(cx: &ApiContext, id: &str) -> ApiResult<BTreeMap<ShardId, ConnId
 async fn find(cx: &ApiContext, scope: MemberScope) -> ApiResult<Members> {
     let broker = cx.broker().clone();
     let viewer = cx.with_handle(|_, conn| conn);
-    let memberships = tokio::task::spawn_blocking(move || broker.members(viewer, &scope)).await?;
+    let memberships = spawn_blocking(move || broker.members(viewer, &scope)).await?;
 
     let services = cx.services()?;
     let ids = memberships

@@ -17,6 +17,7 @@ use super::prelude::*;
 use super::rules;
 use crate::api::sandbox;
 use crate::api::search_expression::Candidate;
+use crate::blocking::spawn_blocking;
 
 /// The area of `admin` grants.
 const AREA: &str = "pipelines";
@@ -274,8 +275,7 @@ pub(in crate::api) struct JobResult {
 impl TestJob {
     async fn run(self, slot: &SandboxSlot) -> ApiResult<SampleRun> {
         let runner = slot.runner();
-        let result =
-            tokio::task::spawn_blocking(move || runner.run(sandbox::TEST_PIPELINE, &self)).await?;
+        let result = spawn_blocking(move || runner.run(sandbox::TEST_PIPELINE, &self)).await?;
         let result: Result<JobResult, String> =
             result.map_err(|error| sandbox::failure("the pipeline", &error))?;
         let JobResult { report, results } = result.map_err(HttpError::invalid)?;

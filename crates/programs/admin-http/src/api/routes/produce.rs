@@ -20,6 +20,7 @@ use super::records::open_partition;
 use super::streams::find;
 use crate::api::dead_letters::StoredLetter;
 use crate::api::encoding::{Spelling, from_content, from_headers, spelled, subject, text};
+use crate::blocking::spawn_blocking;
 
 /// Maximum number of records that one request produces.
 const PRODUCE_RECORDS_MAX: usize = 1_000;
@@ -234,7 +235,7 @@ async fn republish(
     let broker = cx.broker().clone();
     // The read keeps the permit even if the caller disconnects.
     let read = move || (broker.charge_reads(|| reader.read(from, count)), reader.bounds(), permit);
-    let (page, (_, partition_end), permit) = tokio::task::spawn_blocking(read).await?;
+    let (page, (_, partition_end), permit) = spawn_blocking(read).await?;
     drop(permit);
     let (messages, next) =
         page.map_err(|error| HttpError::from(error).for_resource("stream", &name))?;

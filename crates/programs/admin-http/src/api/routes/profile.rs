@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use super::prelude::*;
 use crate::api::ndjson;
+use crate::blocking::spawn_blocking;
 
 /// Samples per second of CPU time. The value avoids lockstep with periodic work.
 const RATE: i32 = 99;
@@ -37,7 +38,7 @@ async fn profile(
     let profile = tokio::spawn(async move {
         sleep(Duration::from_secs(seconds.into())).await;
         // Building the report reads symbol names from the executable.
-        let report = tokio::task::spawn_blocking(move || profiler.report().build());
+        let report = spawn_blocking(move || profiler.report().build());
         report.await.ok()?.ok().as_ref().map(stacks)
     });
 

@@ -14,6 +14,7 @@ use super::search::ScanPermit;
 use super::subject::{receivers_query, require_consume};
 use super::{connections, rules};
 use crate::api::encoding::{Spelling, spelled, subject, text};
+use crate::blocking::spawn_blocking;
 use node::monitor::consumer_ref;
 
 /// The areas of `admin` grants without which some kinds of receivers are not listed.
@@ -36,7 +37,7 @@ async fn list(
     let broker = cx.broker().clone();
     let conn = cx.with_handle(|_, conn| conn);
     let permit = ScanPermit::acquire(&cx).await;
-    let lookup = tokio::task::spawn_blocking(move || {
+    let lookup = spawn_blocking(move || {
         let _permit = permit;
         broker.subject_receivers(conn, &query)
     });

@@ -7,6 +7,7 @@ use broker_api::{RecordState, RequestError};
 use super::prelude::*;
 use super::search::{ScanPermit, read_error};
 use super::streams::{find, named};
+use crate::blocking::spawn_blocking;
 use node::monitor::consumer_ref;
 
 define_routes!(list);
@@ -43,7 +44,7 @@ async fn list(
     let broker = cx.broker().clone();
     let conn = cx.with_handle(|_, conn| conn);
     let permit = ScanPermit::acquire(&cx).await;
-    let lookup = tokio::task::spawn_blocking(move || {
+    let lookup = spawn_blocking(move || {
         let _permit = permit;
         broker.charge_reads(|| broker.record_consumers(conn, &query))
     });

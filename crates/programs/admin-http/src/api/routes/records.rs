@@ -6,6 +6,7 @@ use broker_api::{Call, Position, Read, ReadItem};
 use super::prelude::*;
 use super::streams::{find, named, partition_error};
 use crate::api::encoding::{Spelling, record_in};
+use crate::blocking::spawn_blocking;
 
 /// Number of records that are returned by default.
 const LAST: u32 = 10;
@@ -50,7 +51,7 @@ async fn list(
     let reader = reader.with_max_bytes(permit.max_bytes());
     let broker = cx.broker().clone();
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
-    let read = tokio::task::spawn_blocking(move || {
+    let read = spawn_blocking(move || {
         let count = limit as usize;
         let read = || if reads_newest { reader.last(count) } else { reader.read(from, count) };
         let page = broker.charge_reads(read).map(|(messages, next)| {

@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 use super::prelude::*;
 use crate::api::schema_text;
 use crate::api::schemas::{RegistryCall, allows, open, run, status_of};
+use crate::blocking::spawn_blocking;
 
 define_routes!(list, show, register, configure, remove, compare);
 
@@ -114,7 +115,7 @@ async fn compare(
     let old = find(&cx, &name, query.from.or(previous).or(Some(new.version))).await?;
     // The permit allows one comparison at a time, also if its caller disconnects.
     let permit = cx.page_permit().await;
-    let compared = tokio::task::spawn_blocking(move || {
+    let compared = spawn_blocking(move || {
         let lines = schema_text::diff(&old.formatted, &new.formatted);
         permit.respond(&SchemaDiff { from: old.version, to: new.version, lines })
     });

@@ -24,6 +24,7 @@ use super::records::with_decoded;
 use super::streams::{find, named, partition_error};
 use crate::api::encoding::{Spelling, filter, from_content, from_headers, record_in};
 use crate::api::search_expression::{Evaluator, Verdicts};
+use crate::blocking::spawn_blocking;
 
 /// The time, and the memory of the matches in bytes, at which a step ends.
 pub(super) const STEP_TIME: Duration = Duration::from_millis(400);
@@ -222,7 +223,7 @@ impl<'a> Step<'a> {
     ) -> ApiResult<T> {
         let permit = self.permit.clone();
         let broker = self.cx.broker().clone();
-        let done = tokio::task::spawn_blocking(move || {
+        let done = spawn_blocking(move || {
             let _permit = permit;
             broker.charge_reads(scan)
         });

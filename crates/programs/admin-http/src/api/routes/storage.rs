@@ -5,6 +5,7 @@ use model::budget::MemoryClass;
 use storage::Health;
 
 use super::prelude::*;
+use crate::blocking::spawn_blocking;
 #[cfg(feature = "standard")]
 use node::cluster::messages::AdminRequest;
 use node::monitor::damage_owners;
@@ -157,7 +158,7 @@ async fn clear_damage(cx: ApiContext) -> ApiResult<StatusCode> {
     {
         cleared.map_err(failure)?;
     }
-    tokio::task::spawn_blocking(move || tenants.clear_damage()).await?.map_err(failure)?;
+    spawn_blocking(move || tenants.clear_damage()).await?.map_err(failure)?;
 
     cx.audit_server("clear storage damage".to_owned())?;
     Ok(StatusCode::NO_CONTENT)

@@ -22,6 +22,7 @@ use storage::{PayloadRoute, RoutedBytes};
 
 use super::prelude::*;
 use crate::api::encoding::{Spelling, filter, text};
+use crate::blocking::spawn_blocking;
 
 define_routes!(list, show, put, patch, remove, purge, put_view);
 
@@ -341,7 +342,7 @@ async fn purge_lost_internal(
     cx.audit(broker::AuditKind::Change, format!("purge the lost records of stream {name}"));
     let below = selector.below.unwrap_or(u64::MAX);
     let purge = move || logs.iter().map(|(log, _)| tenants.purge_lost(*log, below)).sum();
-    let purged: Result<u64, storage::SubmitError> = tokio::task::spawn_blocking(purge).await?;
+    let purged: Result<u64, storage::SubmitError> = spawn_blocking(purge).await?;
     purged.map(Some).map_err(|error| {
         HttpError::new(Code::Unavailable, format!("failed to purge stream {name:?}: {error}"))
     })

@@ -17,6 +17,7 @@ use super::subject_tree::PARTITIONS_COMPARED;
 use crate::Services;
 use crate::api::encoding::{record, retained_message, spelled, subject, text};
 use crate::api::subject_scan::{ScanScope, StoredSubject, SubjectData, SubjectScan, run_blocking};
+use crate::blocking::spawn_blocking;
 use node::registry::protocols;
 
 /// Number of records up to which the count of a subject is exact.
@@ -122,7 +123,7 @@ async fn records(
     let permit = cx.page_permit().await;
     let max_bytes = permit.max_bytes();
     // The read can block on the disk. It keeps the permit even if the caller disconnects.
-    let read = tokio::task::spawn_blocking(move || {
+    let read = spawn_blocking(move || {
         let found = cx.broker().charge_reads(|| read(&cx, &request, max_bytes));
         (found, cx, permit)
     });

@@ -14,6 +14,7 @@ use security::{Edit, Grantee, Quota, TenantName};
 use super::access_policy;
 use super::prelude::*;
 use crate::Services;
+use crate::blocking::spawn_blocking;
 use node::registry::services::is_configured_for;
 
 /// The area of `admin` grants; a tenant is `tenants.NAME`.
@@ -101,7 +102,7 @@ async fn change(
     let actor = cx.actor();
     let now = read_clocks().unix_ms;
 
-    let changed = tokio::task::spawn_blocking(move || {
+    let changed = spawn_blocking(move || {
         change(&tenants)?;
         broker.record_audit(broker::AuditEvent::done(&actor, now, action));
         Ok(())

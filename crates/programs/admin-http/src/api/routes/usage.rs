@@ -5,6 +5,7 @@ use admin_api::TenantUsage;
 use node::cluster::messages::{AdminRequest, receive};
 
 use super::prelude::*;
+use crate::blocking::spawn_blocking;
 use crate::usage;
 
 define_routes!(list);
@@ -29,7 +30,7 @@ async fn list(cx: ApiContext, request: ListQuery) -> ApiResult<Json<Page<TenantU
 /// Returns the usage of each tenant on all shards.
 pub(super) async fn of_all_tenants(cx: &ApiContext) -> ApiResult<Vec<TenantUsage>> {
     let tenants = cx.services()?.tenants.clone();
-    let own = tokio::task::spawn_blocking(move || usage::of_kernel(&tenants)).await?;
+    let own = spawn_blocking(move || usage::of_kernel(&tenants)).await?;
     #[cfg(feature = "standard")]
     let own = [own, ask_data_shards(cx.status(), &AdminRequest::Usage).await?].concat();
     Ok(usage::totals(own))

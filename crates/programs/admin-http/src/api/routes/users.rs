@@ -12,6 +12,7 @@ use security::{AccessPolicy, Credential, CredentialError, Edit, TenantName};
 
 use super::access_policy::{change, commit_change, grants_of, texts_of};
 use super::prelude::*;
+use crate::blocking::spawn_blocking;
 use node::auth;
 
 /// The area of `admin` grants.
@@ -351,6 +352,6 @@ pub(super) async fn hash_password(password: String) -> ApiResult<Vec<Credential>
         let _guard = guard;
         auth::credentials_of(&password)
     };
-    let credentials = tokio::task::spawn_blocking(hash).await?;
+    let credentials = spawn_blocking(hash).await?;
     credentials.map_err(|error| HttpError::invalid(error.to_string()))
 }
