@@ -5,7 +5,7 @@
 #
 # The packages go to $CARGO_TARGET_DIR/dist, the binaries to dist/MACHINE, and their notices and bills of materials to
 # dist/MACHINE/doc. The build for the architecture of this machine uses profile-guided optimization (ADR 33), unless
-# PGO=0 is set, which halves the build time.
+# PGO=0 is set. The wheel and the npm package get their own build, without RocksDB and the embedding model.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 cache=${ROBUSTMQ_CACHE:-$HOME/.cache/robustmq}
@@ -42,6 +42,10 @@ train() {
 for machine in "$@"; do
     target=$machine-unknown-linux-musl
     built=$CARGO_TARGET_DIR/$target/release
+
+    build "$target" server/standard ""
+    scripts/developer-packages.py --static --machine "$machine" --features server/standard "$built" "$dist"
+
     if [ "$machine" = "$(uname -m)" ] && [ "${PGO:-1}" != 0 ]; then
         profile=$CARGO_TARGET_DIR/$target/server.profdata
         train "$target" "$profile"
@@ -53,7 +57,6 @@ for machine in "$@"; do
     manual=$built/package/manual
     install -D -t "$dist/$machine" "$built"/package/bin/*
     install -D -m 644 -t "$dist/$machine/doc" "$built"/package/doc/*
-    scripts/developer-packages.py --static --machine "$machine" --features "$features" "$dist/$machine" "$dist"
 
     name=robustmq-$machine-linux
     staging=$(mktemp -d)

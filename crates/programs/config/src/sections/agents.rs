@@ -8,7 +8,7 @@ use crate::schema::section;
 use crate::{Config, ConfigDuration, ConfigError, LoadedConfig, Secret, is_path_prefix};
 
 const LOCAL_UNAVAILABLE: &str = "this build has no local model; run `make local-embeddings` once to \
-    add it, or install a release package, or use the URL of an endpoint";
+    add it, or install the archive, the Debian package or the image, or use the URL of an endpoint";
 
 section! {
     /// `[agents]`.
@@ -36,8 +36,8 @@ section! {
         /// Time for which finished tasks and workflow runs can be read. At least 1 second.
         pub result_retention: ConfigDuration = ConfigDuration(86_400_000),
         /// Source of the embeddings for semantic discovery: `none`, the URL of an OpenAI-compatible
-        /// endpoint such as `https://api.openai.com/v1/embeddings`, or `local`, which needs a
-        /// release package or `make local-embeddings`.
+        /// endpoint such as `https://api.openai.com/v1/embeddings`, or `local`, which needs the
+        /// archive, the Debian package, the image or `make local-embeddings`.
         pub embeddings: String = "none".to_owned(),
         /// Name of the embedding model at the endpoint or on the model hub. For `local`, it can be
         /// the absolute path of a directory with the files of the model.

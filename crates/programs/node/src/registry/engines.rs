@@ -138,8 +138,8 @@ fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::E
 
 #[cfg(not(feature = "rocksdb"))]
 fn rocksdb(_: &Path, _: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
-    Err("this build does not have the engine \"rocksdb\"; install a release package, or build with \
-         `--features rocksdb`"
+    Err("this build does not have the engine \"rocksdb\"; install the archive, the Debian \
+         package or the image, or build with `--features rocksdb`"
         .to_owned())
 }
 
