@@ -33,11 +33,14 @@ fn collect_operations() -> OpenApi {
 }
 
 /// Returns the text that belongs in `docs/reference/openapi.json`.
-pub fn generate_openapi() -> String {
+///
+/// # Errors
+///
+/// Fails if a schema cannot be written as JSON.
+pub fn generate_openapi() -> serde_json::Result<String> {
     let mut document = collect_operations();
     describe(&mut document);
-    let text = document.to_pretty_json();
-    text.expect("an OpenAPI document can be serialized as JSON") + "\n"
+    Ok(document.to_pretty_json()? + "\n")
 }
 
 /// Adds the metadata, security schemes and error response that all operations share.
