@@ -343,6 +343,7 @@ impl NatsSession {
     }
 
     /// Returns `true` while reading is paused for a broker reply.
+    #[inline]
     fn is_blocked(&self) -> bool {
         #[cfg(feature = "jetstream")]
         if self.jetstream.as_ref().is_some_and(|jetstream| jetstream.is_busy()) {

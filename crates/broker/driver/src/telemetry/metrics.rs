@@ -352,6 +352,7 @@ impl ProtocolTotals {
     }
 
     /// Counts published messages by their destination.
+    #[inline]
     pub(crate) fn count_routed(&self, to_streams: usize, to_queues: usize) {
         add_nonzero(&self.published_to_streams, to_streams);
         add_nonzero(&self.published_to_queues, to_queues);
@@ -428,6 +429,7 @@ pub(crate) fn published_count(request: &Request) -> usize {
 }
 
 /// Returns the number of messages that a reply carries.
+#[inline]
 pub(crate) fn fetched_count(reply: &Reply) -> usize {
     if let Reply::Read(outcomes) = reply {
         outcomes

@@ -70,6 +70,7 @@ impl Writer {
     }
 
     /// Copies raw bytes, without a length prefix.
+    #[inline]
     pub fn put_slice(&mut self, bytes: &[u8]) {
         if self.open.capacity() == 0 {
             self.open.reserve(INITIAL_BYTES);

@@ -554,6 +554,7 @@ fn put_length(out: &mut BytesMut, length: usize) {
 }
 
 /// Returns the number of bytes that [`put_bytes`] appends.
+#[inline]
 fn bytes_length(bytes: Option<&[u8]>) -> usize {
     bytes.map_or(batch::varint_length(-1), |bytes| parts_length([bytes, b""]))
 }

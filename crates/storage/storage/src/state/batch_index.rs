@@ -69,6 +69,7 @@ pub(super) struct BatchView<'a, P> {
 }
 
 impl<'a, P> BatchView<'a, P> {
+    #[inline]
     fn of(batch: &'a WalBatch<P>) -> Self {
         Self {
             base: batch.base,

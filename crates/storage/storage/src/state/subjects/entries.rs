@@ -74,6 +74,7 @@ fn push_name(names: &mut Vec<u8>, name: &[u8]) -> u32 {
     position
 }
 
+#[inline]
 fn name_of<'a>(names: &'a [u8], entry: &Entry) -> &'a [u8] {
     let mut rest = &names[(entry.name & !DIRTY) as usize..];
     let length = usize::try_from(take_varint(&mut rest)).expect("a name is at most 64 KiB");
