@@ -305,12 +305,12 @@ site: build ## documentation: build the documentation into target/site, test its
 pictures: build clients ## documentation: regenerate the diagrams and screenshots in docs/images
 	$(WITH_RELEASE_BUILD) scripts/pictures.sh
 
-packages: build clients ## releases: licenses, notices, bills of materials, Debian package, wheel, npm package, image, Helm chart, install script and workflows (needs root)
+packages: build clients ## releases: licenses, notices, bills of materials, sizes, Debian package, wheel, npm package, image, Helm chart, install script and workflows (needs root)
 	scripts/release.sh --check
 	scripts/install-packers.sh deny helm actionlint static
 	$(CACHE)/bin/actionlint
 	$(CACHE)/bin/cargo-deny --locked check --hide-inclusion-graph bans licenses sources
-	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_notices.py
+	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_notices.py tests/packages/test_size.py
 	scripts/test-deb.sh
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_chart.py tests/packages/test_install.py tests/packages/test_image.py
 	$(WITH_RELEASE_BUILD) $(PYTEST) tests/packages/test_developer_packages.py

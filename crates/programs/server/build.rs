@@ -5,6 +5,10 @@ use std::{env::var, process::Command};
 /// The first version of glibc whose loader reads packed relative relocations (`DT_RELR`).
 const GLIBC_WITH_RELR: (u32, u32) = (2, 36);
 
+/// Equal constants that their library tells apart by address. `tests/packages/test_size.py` lists
+/// the named constants that may be merged.
+const UNIQUE_CONSTANTS: [&str; 2] = ["_mi_theap_empty", "_mi_theap_empty_wrong"];
+
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     // Only on this target does rustc use its bundled LLD, which supports the options.
@@ -12,7 +16,13 @@ fn main() {
     if !is_supported || !var("PROFILE").is_ok_and(|profile| profile == "release") {
         return;
     }
-    println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");
+
+    // Functions that differ only in their copies of a constant become equal when those are merged.
+    println!("cargo::rustc-link-arg-bins=-Wl,--icf=all,--ignore-data-address-equality");
+    for name in UNIQUE_CONSTANTS {
+        println!("cargo::rustc-link-arg-bins=-Wl,--keep-unique={name}");
+    }
+
     if var("HOST") == var("TARGET") && host_glibc_version() >= Some(GLIBC_WITH_RELR) {
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
