@@ -9,6 +9,7 @@ import io
 import json
 import platform
 import stat
+import subprocess
 import tarfile
 import tomllib
 import zipfile
@@ -41,6 +42,17 @@ def read(directory, paths):
     return {f"{directory}/{path.name}": path.read_bytes() for path in sorted(paths)}
 
 
+def stripped(program):
+    """Returns the content of a program without its symbol names, which are a third of the server."""
+    content = program.read_bytes()
+    if not content.startswith(b"\x7fELF"):
+        return content
+
+    # Unlike the system's `strip`, the tool of the Rust toolchain supports every architecture.
+    libraries = Path(notices.output_of("rustc", "--print=target-libdir").strip())
+    return subprocess.check_output([libraries.parent / "bin/rust-objcopy", "--strip-all", program, "-"])
+
+
 def mode(name):
     return 0o755 if Path(name).name in PROGRAMS else 0o644
 
@@ -53,10 +65,10 @@ def record_line(name, content):
 def documents_of(options):
     """Returns the licenses and the bills of materials of the programs, by file name."""
     target = f"{options.machine}-unknown-linux-{'musl' if options.static else 'gnu'}"
-    return notices.documents(notices.Build(features=options.features, target=target, is_zig=options.static))
+    return notices.documents(notices.Build(features=options.features, target=target))
 
 
-def write_wheel(options, documents):
+def write_wheel(options, programs, documents):
     stem = f"robustmq_server-{VERSION}"
     info = f"{stem}.dist-info"
     systems = ("manylinux_2_17", "musllinux_1_1") if options.static else ("linux",)
@@ -64,7 +76,7 @@ def write_wheel(options, documents):
     tags = "".join(f"Tag: py3-none-{name}\n" for name in platforms)
 
     files = read("robustmq_server", ROOT.glob("packaging/python/robustmq_server/*.py"))
-    files |= read(f"{stem}.data/scripts", (options.programs / name for name in PROGRAMS))
+    files |= {f"{stem}.data/scripts/{name}": content for name, content in programs.items()}
     for name, content in documents.items():
         # PEP 770 and PEP 639 name these directories.
         directory = "sboms" if name.endswith(".cdx.json") else "licenses"
@@ -82,7 +94,7 @@ def write_wheel(options, documents):
             archive.writestr(entry, content, zipfile.ZIP_DEFLATED, options.level)
 
 
-def write_npm_package(options, documents):
+def write_npm_package(options, programs, documents):
     cpu = NODE_CPUS[options.machine]
     manifest = {
         "name": "robustmq-server",
@@ -97,7 +109,7 @@ def write_npm_package(options, documents):
     }
     files = read("package", ROOT.glob("packaging/npm/index.*"))
     files |= {f"package/{name}": content for name, content in documents.items()}
-    files |= read("package/bin", (options.programs / name for name in PROGRAMS))
+    files |= {f"package/bin/{name}": content for name, content in programs.items()}
     files["package/package.json"] = json.dumps(manifest, indent=2).encode()
 
     path = options.output / f"robustmq-server-{VERSION}-linux-{cpu}.tgz"
@@ -114,15 +126,16 @@ def main():
     parser.add_argument("programs", type=Path, help="the directory of the programs")
     parser.add_argument("output", type=Path, help="the directory for the packages")
     parser.add_argument("--machine", choices=NODE_CPUS, default=platform.machine())
-    parser.add_argument("--static", action="store_true", help="Zig has linked the programs with musl")
+    parser.add_argument("--static", action="store_true", help="the programs are linked with musl")
     parser.add_argument("--features", help="the Cargo features of the programs (default: those of `make build`)")
     parser.add_argument("--level", type=int, default=9, help="the compression level")
     options = parser.parse_args()
 
+    programs = {name: stripped(options.programs / name) for name in sorted(PROGRAMS)}
     documents = documents_of(options)
     options.output.mkdir(parents=True, exist_ok=True)
-    write_wheel(options, documents)
-    write_npm_package(options, documents)
+    write_wheel(options, programs, documents)
+    write_npm_package(options, programs, documents)
 
 
 if __name__ == "__main__":

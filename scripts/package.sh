@@ -15,11 +15,10 @@ scripts/install-toolchain.sh
 scripts/install-packers.sh static deb clang
 scripts/console.sh build
 
-# Only packages take the time for link-time optimization (ADR 97).
-export CARGO_PROFILE_RELEASE_LTO=thin
-
 dist=$CARGO_TARGET_DIR/dist
 features=server/full
+# The toolchain's own linker. Only Zig can link the C++ library that RocksDB needs.
+with_lld="-C linker=rust-lld -C link-self-contained=yes"
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
 # build TARGET FEATURES RUSTFLAGS
@@ -31,11 +30,11 @@ build() (
 # train TARGET PROFILE: builds instrumented binaries and records PROFILE under load.
 # A profile identifies functions by symbol name, and the names depend on the target and on the
 # enabled features. Both builds therefore use the same command, except that the instrumented one
-# omits RocksDB, whose C++ library only Zig can link. That changes the names in the crate `server` alone.
+# omits RocksDB. That changes the names in the crates `node` and `server` alone.
 train() {
     local instrumented=$CARGO_TARGET_DIR/$1/release
-    # Zig cannot link the profiling runtime, so this build uses the toolchain's own linker.
-    build "$1" server/local-embeddings "-C profile-generate -C linker=rust-lld -C link-self-contained=yes"
+    # Zig cannot link the profiling runtime.
+    build "$1" server/local-embeddings "-C profile-generate $with_lld"
     bench/pgo.py --server "$instrumented/robust-server" --bench "$instrumented/robust-bench" --output "$2"
 }
 
@@ -43,9 +42,13 @@ for machine in "$@"; do
     target=$machine-unknown-linux-musl
     built=$CARGO_TARGET_DIR/$target/release
 
-    build "$target" server/standard ""
+    # This build is made for size. Unlike Zig, LLD folds identical functions.
+    export CARGO_PROFILE_RELEASE_LTO=off
+    build "$target" server/standard "$with_lld -C relocation-model=static -C link-arg=--icf=all"
     scripts/developer-packages.py --static --machine "$machine" --features server/standard "$built" "$dist"
 
+    # Only the other packages take the time for link-time optimization (ADR 97).
+    export CARGO_PROFILE_RELEASE_LTO=thin
     if [ "$machine" = "$(uname -m)" ] && [ "${PGO:-1}" != 0 ]; then
         profile=$CARGO_TARGET_DIR/$target/server.profdata
         train "$target" "$profile"

@@ -18,6 +18,7 @@ from urllib.parse import urlsplit
 from documents import PROGRAMS, check_package, programs_in, unpack
 
 TIMEOUT_S = 120
+MAX_WHEEL_BYTES = 40_000_000
 DEBIAN_NAMES = {"x86_64": "amd64", "aarch64": "arm64"}
 NODE_NAMES = {"x86_64": "x64", "aarch64": "arm64"}
 
@@ -83,7 +84,9 @@ def main():
             unpack(package, directory)
             assert check_package(directory) == programs
             send_messages(directory, options.machine)
-        print(f"ok: {package.name}", flush=True)
+        size = package.stat().st_size
+        assert package.suffix != ".whl" or size <= MAX_WHEEL_BYTES, f"{package.name} has {size} bytes"
+        print(f"ok: {package.name}, {size / 1e6:.1f} MB", flush=True)
 
 
 if __name__ == "__main__":
