@@ -97,7 +97,7 @@ pub enum UploadError {
     Copy(#[from] io::Error),
     #[error(transparent)]
     Row(#[from] TierRowError),
-    #[error("another copy of the data directory has claimed the objects")]
+    #[error("a newer leader or a copy of the data directory has claimed the objects")]
     Superseded,
     #[error("the objects of the log cannot be shared yet")]
     NotShared,
