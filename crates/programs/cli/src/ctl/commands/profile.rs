@@ -43,6 +43,12 @@ impl ProfileArgs {
         })?;
 
         let stacks = read(&profile);
+        if lacks_symbols(&stacks) {
+            let text = "the profile names no function, because the server has no symbol table";
+            let hint = "packages omit that table; profile a server that `make build` has built";
+            return Err(CliError::new(ErrorClass::Failed, text).hint(hint));
+        }
+
         if let Some(file) = &self.file {
             let failed = |error| CliError::local(file.display(), error);
             std::fs::write(file, folded(&stacks)).map_err(failed)?;
@@ -69,6 +75,12 @@ fn read(profile: &Value) -> Vec<Stack<'_>> {
             (stack["samples"].as_u64().unwrap_or(0), calls.filter_map(Value::as_str).collect())
         })
         .collect()
+}
+
+/// Returns `true` if there are samples, but none of them has the path of a Rust function.
+fn lacks_symbols(stacks: &[Stack<'_>]) -> bool {
+    let mut calls = stacks.iter().flat_map(|(_, calls)| calls);
+    !stacks.is_empty() && !calls.any(|call| call.contains("::"))
 }
 
 /// Formats each stack as a line `thread;outer;inner SAMPLES`.
@@ -133,5 +145,14 @@ mod tests {
         let first = json!({ "self": "75.0 %", "total": "75.0 %", "function": "read" });
         let second = json!({ "self": "25.0 %", "total": "100.0 %", "function": "main" });
         assert_eq!(functions, [first, second]);
+    }
+
+    #[test]
+    fn stripped_server_is_told_from_an_idle_one() {
+        let in_libc = (2, vec!["worker-0", "start_thread"]);
+        let in_rust = (1, vec!["worker-0", "start_thread", "broker::route"]);
+        assert!(lacks_symbols(std::slice::from_ref(&in_libc)));
+        assert!(!lacks_symbols(&[in_libc, in_rust]));
+        assert!(!lacks_symbols(&[]));
     }
 }
