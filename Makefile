@@ -339,10 +339,11 @@ release-check: advisories clients ## releases: before a release: check the advis
 	scripts/test-release.sh
 	$(PYTEST) tests/release/test_pgo.py tests/release/test_building.py
 
-bench: ## benchmarks: compare with other brokers in about forty minutes (installs them; BENCH_ARGS=--help)
+bench: ## benchmarks: compare with other brokers in about an hour (installs them, and needs root; BENCH_ARGS=--help)
 	bench/compare.py $(BENCH_ARGS)
 	$(if $(BENCH_ARGS),,bench/latency.py)
 	$(if $(BENCH_ARGS),,$(MAKE) bench-volume BENCH_ARGS="--kafka --publish")
+	$(if $(BENCH_ARGS),,$(MAKE) bench-catch-up BENCH_ARGS="--only returning,empty,tier --publish")
 
 bench-instructions: build python-clients ## benchmarks: fail if the instructions per message have risen by more than 5 % (installs Valgrind; BENCH_ARGS=--help)
 	$(CACHE)/venv/bin/python bench/instructions.py $(CARGO_TARGET_DIR)/release/robust-server --check $(BENCH_ARGS)

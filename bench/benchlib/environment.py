@@ -53,7 +53,9 @@ def machine():
 
 def commit():
     name = output_of("git", "-C", ROOT, "rev-parse", "--short", "HEAD")
-    changed = output_of("git", "-C", ROOT, "status", "--porcelain", "--untracked-files=no")
+    # An earlier benchmark of the same run has written its results to these paths.
+    results = (":!docs", ":!bench/results")
+    changed = output_of("git", "-C", ROOT, "status", "--porcelain", "--untracked-files=no", *results)
     return f"{name}-dirty" if changed else name
 
 

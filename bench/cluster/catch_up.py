@@ -42,14 +42,20 @@ import traceback
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1]))
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/cluster"))
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[2] / "tests/interop"))
+from benchlib import page, section
 from benchlib.catch_up_clusters import DISK_USAGE, Kafka, Robust
 from benchlib.catch_up_loads import Topic
-from benchlib.environment import ROOT, build, log_progress, machine, run
+from benchlib.environment import ROOT, build, commit, log_progress, machine, run
 from benchlib.figures import MEGABYTE
 from harness.cluster import HOME
 from harness.waiting import wait_until
 
 ROWS = ("returning", "empty", "tier", "full", "latency")
+SITUATIONS = {
+    "returning": "Misses a tenth of the data, and the leader has dropped its log",
+    "empty": "Is empty, and the leader changes on the way",
+    "tier": "Is empty, and an object tier has 95 % of the data",
+}
 # In bytes per second.
 LINK_RATE = 20 * MEGABYTE
 WRITE_RATE = 10 * MEGABYTE
@@ -185,6 +191,8 @@ class Benchmark:
 
     def __init__(self, options):
         self.options, self.stack, self.site = options, contextlib.ExitStack(), None
+        # The measured transfers, by row and server.
+        self.transfers = {}
 
     def close(self):
         self.site = None
@@ -276,6 +284,7 @@ class Benchmark:
         with site.topic.producing(WRITE_RATE):
             catch_up(site, node, kafka, time_limit(data_bytes / 3))
         self.close()
+        self.transfers["returning"] = {"RobustMQ": ours, "Kafka": kafka}
 
         written = ours.missed_bytes + ours.written_bytes
         formula = f"1.3 x {megabytes(written)} written + {megabytes(state_bytes)} of state"
@@ -292,6 +301,7 @@ class Benchmark:
 
     def empty(self):
         transfer, data_bytes = self.empty_transfer
+        self.transfers["empty"] = {"RobustMQ": transfer}
         formula = f"1.3 x ({megabytes(data_bytes)} of data + {megabytes(transfer.written_bytes)} written)"
         return [
             transfer.received_at_most(1.3 * (data_bytes + transfer.written_bytes), formula),
@@ -321,6 +331,7 @@ class Benchmark:
             catch_up(site, node, transfer, time_limit(site.data_bytes / 3))
         transfer.conditions += self.finish(site, node, transfer.is_in_sync)
         self.close()
+        self.transfers["tier"] = {"RobustMQ": transfer}
 
         formula = f"{megabytes(site.data_bytes)} of data ({share:.1%} in the tier) / 10"
         formula += f" + {megabytes(transfer.written_bytes)} written"
@@ -452,7 +463,7 @@ def recover(site, node, bulk):
 
 
 def measure(options):
-    """Returns the findings of each selected row. An error ends its row, but not the others."""
+    """Returns the findings and the transfers of each selected row. An error ends its row, but not the others."""
     results = {}
     with contextlib.closing(Benchmark(options)) as benchmark:
         # In this order, the rows without a tier fill only one cluster of RobustMQ.
@@ -469,7 +480,7 @@ def measure(options):
                 benchmark.close()
             results[row.__name__] = findings
             log_progress("\n".join(table_lines(row.__name__, findings)))
-    return {row: results[row] for row in ROWS if row in results}
+    return {row: results[row] for row in ROWS if row in results}, benchmark.transfers
 
 
 def is_met(findings):
@@ -482,6 +493,26 @@ def table_lines(row, findings):
         yield f"| | {finding.measured} | {finding.target} | {'met' if finding.is_met else 'MISSED'} |"
 
 
+def report(transfers, scale):
+    """Returns the section of docs/benchmarks.md."""
+    rows = []
+    for row, situation in SITUATIONS.items():
+        for server, transfer in transfers.get(row, {}).items():
+            seconds = f"{transfer.seconds:.0f}" if transfer.is_in_sync else "Not in sync"
+            write_rate = f"{transfer.written_bytes / transfer.seconds / MEGABYTE:.1f}"
+            rows.append([situation, server, seconds, page.megabytes(transfer.received_bytes), write_rate])
+
+    host = "{cpu}, {cores} cores, {memory_gb} GB, {system}".format(**machine())
+    return page.paragraphs(
+        f"Three nodes store at least {3 * scale:g} GB of random records on disks that are 80 % full. A producer offers 10 MB/s, and the\n"
+        "link to the node that catches up carries 20 MB/s. The time for Kafka excludes the startup of Java.\n"
+        "[Catching up](internals/benchmarks.md#catching-up) has the latency during a transfer, and a run with full disks.",
+        page.table(["The node", "Server", "In sync after, s", "Received, MB", "Producer, MB/s"], rows),
+        f"- Build: commit {commit()}, measured on {time.strftime('%Y-%m-%d')} with `bench/cluster/catch_up.py`\n"
+        f"- Machine: {host}, shared by the three nodes and the load generator",
+    )
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
@@ -489,6 +520,7 @@ def main():
     add("--server", help="a robust-server binary (default: ROBUST_SERVER_BIN, or else `make build` runs)")
     add("--scale", type=float, default=1, help="a factor for all sizes, but not for the rates (default: 1)")
     add("--directory", help="where the images of the disks are stored (default: the temporary directory)")
+    add("--publish", action="store_true", help="write the times and the bytes to docs/benchmarks.md")
     options = parser.parse_args()
     if unknown := set(options.only) - set(ROWS):
         parser.error(f"--only takes {', '.join(ROWS)}, but not {', '.join(unknown)}")
@@ -506,10 +538,12 @@ def main():
         if row in options.only:
             run(ROOT / "scripts/install-peers.sh", program, stdout=sys.stderr)
 
-    results = measure(options)
+    results, transfers = measure(options)
     print(machine(), f"scale {options.scale:g}", "\n\n| Row | Measured | Target | Result |\n|---|---|---|---|")
     for row, findings in results.items():
         print(*table_lines(row, findings), sep="\n")
+    if options.publish:
+        section.put_section("Time to catch up", report(transfers, options.scale))
     sys.exit(0 if all(map(is_met, results.values())) else 1)
 
 
