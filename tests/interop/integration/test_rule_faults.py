@@ -1,6 +1,7 @@
 """Each kind of rule gets each kind of fault, at a hub and at its site, and the hub's status names the cause.
 
 All cases run side by side. Each has its own rule, which first delivers a message, and then gets its fault.
+The answer of a database can quote a record, so it stays at the site, and the hub refers to the status there (ADR 161).
 """
 
 import dataclasses
@@ -306,6 +307,14 @@ class World(Network):
         site = self.apis["hub"].request("GET", "sites/s1")[1]
         return {rule["name"]: rule for rule in self.rules_at("hub") + site.get("rules", [])}
 
+    def rules_with_causes(self):
+        """Returns the same, but with the site's own status of each rule for which the hub refers to it."""
+        shown = self.rules_at_the_hub()
+        for rule in self.rules_at("site"):
+            if "at the site has the cause" in (shown[rule["name"]]["error"] or ""):
+                shown[rule["name"]] = rule | {"is_from_site": True}
+        return shown
+
 
 def deliver_first_messages(world, cases):
     deadline, waiting = time.monotonic() + 2 * SECONDS_MAX, cases
@@ -338,7 +347,7 @@ def outcomes(tmp_path_factory):
                 for _ in range(3):
                     case.send(case.bad_value if case.fault == "payload" else GOOD)
             time.sleep(1)
-            shown = world.rules_at_the_hub()
+            shown = world.rules_with_causes()
             if time.monotonic() < deadline:
                 found |= {str(case): (case.cause(), shown[str(case)]) for case in waiting}
             waiting = [case for case in waiting if not names_cause(*found[str(case)])]
@@ -355,6 +364,9 @@ def test_hub_names_the_cause_within_a_minute(outcomes, kind, fault, place):
     cause, status = outcomes[f"{place}_{kind}_{fault}"]
     assert status["kind"] == kind
     assert names_cause(cause, status), f"{status['state']}: {status['error']}"
+
+    is_withheld = place == "site" and issubclass(FAMILIES[kind], Table) and status["state"] == "retrying"
+    assert status.get("is_from_site", False) == is_withheld
 
 
 def test_site_with_failing_rules_is_failing(outcomes):
