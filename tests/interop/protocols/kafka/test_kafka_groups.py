@@ -43,6 +43,9 @@ class ConsumerGroup:
         options = {"group.id": self.name, "group.protocol": protocol, "auto.offset.reset": "earliest"}
         options |= {"fetch.wait.max.ms": 20} | ({"heartbeat.interval.ms": 100} if protocol == "classic" else {})
         self.members.append(confluent_kafka.Consumer(settings(self.server, options | (more or {}))))
+        # Without the metadata, librdkafka reports an empty assignment and then takes the one that it has been given.
+        # Meanwhile the coordinator can pass a partition of it to another member, as Kafka's does.
+        self.members[-1].list_topics(timeout=TIMEOUT)
         self.members[-1].subscribe([topic or self.name])
         return self.members[-1]
 
