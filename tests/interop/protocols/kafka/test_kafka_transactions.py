@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.on_shards, pytest.mark.on_zones, pytest.mark.on_bucket
 PROTOCOL = "kafka"
 INVALID_PRODUCER_EPOCH, INVALID_TXN_STATE, INVALID_TRANSACTION_TIMEOUT = 47, 48, 50
 OUT_OF_ORDER_SEQUENCE_NUMBER, UNSTABLE_OFFSET_COMMIT, PRODUCER_FENCED = 45, 88, 90
-INVALID_RECORD = 87
+NOT_LEADER_OR_FOLLOWER, INVALID_RECORD = 6, 87
 MAX_TIMESTAMP = -3
 
 
@@ -46,8 +46,14 @@ class RawProducer:
 
     def produce(self, value, version=12):
         data = batch([(b"key", value, [])], "none", self.id, self.epoch, self.sequence, transactional=True)
-        with RawClient(self.server.address("kafka")) as wire:
-            error = produce(wire, self.topic, data, version, transactional_id=self.name).error_code
+
+        def answer_of_leader():
+            with RawClient(self.server.address("kafka")) as wire:
+                answer = produce(wire, self.topic, data, version, transactional_id=self.name)
+            # After a restart, the cluster moves a leader back. Each client repeats its request then.
+            return None if answer.error_code == NOT_LEADER_OR_FOLLOWER else answer
+
+        error = wait_until(answer_of_leader, "the partition has a leader").error_code
         self.sequence += error == 0
         return error
 
