@@ -356,12 +356,12 @@ impl TenantHandle {
         let route = self.route_of(cx, &publish);
         match self.route_publish(cx, Some(reply_to), options, publish, &route, found_queues) {
             RouteOutcome::Stopped => Ok(None),
-            RouteOutcome::Live { message, chained_routes } => Ok(Some(RoutedPublish {
+            RouteOutcome::Live { message, chained } => Ok(Some(RoutedPublish {
                 reply_to: Some(reply_to),
                 message: detached(&message),
                 route,
                 targets: QueueTargets::default(),
-                chained_routes,
+                chained_routes: chained.unwrap_or_default(),
                 dead_letter: None,
             })),
             RouteOutcome::Persist(routed, _) if routed.targets.rejected => {

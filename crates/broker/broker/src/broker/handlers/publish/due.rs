@@ -152,8 +152,8 @@ impl TenantHandle {
         let reply_to = None;
         let found_queues = None;
         match self.route_publish(cx, reply_to, options, publish, &route, found_queues) {
-            RouteOutcome::Live { message, chained_routes } => {
-                self.deliver_unstored(cx, &message, &route, &chained_routes);
+            RouteOutcome::Live { message, chained } => {
+                self.deliver_unstored(cx, &message, &route, &chained.unwrap_or_default());
             }
             RouteOutcome::Persist(routed, options) => self.persist_due(cx, routed, options),
             RouteOutcome::Stopped => {}

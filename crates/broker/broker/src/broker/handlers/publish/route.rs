@@ -47,7 +47,8 @@ use crate::routing::target::TargetStream;
 /// The next step for a message that has been routed.
 pub(crate) enum RouteOutcome {
     /// Nothing needs to be stored or queued: the message goes to its subscribers at once.
-    Live { message: Arc<Message>, chained_routes: Vec<Arc<Route>> },
+    /// Most messages have no chained routes, and `None` is cheaper to drop than an empty vector.
+    Live { message: Arc<Message>, chained: Option<Vec<Arc<Route>>> },
     /// The message must be stored or queued.
     Persist(RoutedPublish, PublishOptions),
     /// The message was rejected, or is blocked until there is capacity.
@@ -89,6 +90,23 @@ impl RoutedPublish {
             && self.chained_routes.is_empty()
             && !self.targets.has_streams
     }
+}
+
+/// Returns the queues of a message, and its chained routes if the route has conditional bindings.
+#[inline(always)]
+fn follow_bindings<'a>(
+    cx: &mut RequestContext<'_>,
+    route: &'a Route,
+    extras: &BoxedExtras,
+    record: &Record,
+) -> (Cow<'a, [QueueId]>, Option<Vec<Arc<Route>>>) {
+    if route.conditional.is_empty() {
+        return (Cow::Borrowed(&route.queues), None);
+    }
+
+    cx.note_publish_steps(SLOW_STEPS);
+    let (queues, chained) = resolve_header_bindings(route, &extras.routing_headers, Some(record));
+    (queues, Some(chained))
 }
 
 /// Returns `true` if a message is queued, captured by a stream, retained or persistent.
@@ -143,16 +161,13 @@ impl TenantHandle {
             return RouteOutcome::Stopped;
         }
 
-        if !route.conditional.is_empty() {
-            cx.note_publish_steps(SLOW_STEPS);
-        }
-        let (mut queues, chained_routes) =
-            resolve_header_bindings(route, &extras.routing_headers, Some(&message.record));
+        let (mut queues, chained) = follow_bindings(cx, route, &extras, &message.record);
+        let chained_routes = chained.as_deref().unwrap_or_default();
         if let Some(found_queues) = found_queues {
             queues = Cow::Owned(self.with_found_queues(&queues, found_queues));
         }
 
-        let stream_route = shared_route(route, &chained_routes);
+        let stream_route = shared_route(route, chained_routes);
         if let Some(stream) = &stream_route.stream {
             let record = &mut unshared(&mut message).record;
             if let Err(rejection) = self.admit_to_stream(cx, stream, record, ack_level) {
@@ -166,7 +181,7 @@ impl TenantHandle {
         }
         if options.is_counted() && queues.is_empty() {
             let to = &message.address;
-            self.count_unqueued(cx, to, route, &chained_routes, publish.unroutable, &options);
+            self.count_unqueued(cx, to, route, chained_routes, publish.unroutable, &options);
         }
 
         // A live message needs no check of `mandatory`. Without a subscriber it goes nowhere, and
@@ -174,10 +189,10 @@ impl TenantHandle {
         let is_kept = outlives_request(&message.record, &queues, stream_route);
         if !is_kept && !may_need_write(&extras, &options, stream_route) {
             defer_birth_certificate(cx, route, &message, &options);
-            return RouteOutcome::Live { message, chained_routes };
+            return RouteOutcome::Live { message, chained };
         }
 
-        let subscribers = count_subscribers(route, &chained_routes);
+        let subscribers = count_subscribers(route, chained_routes);
         if publish.mandatory && subscribers == 0 && queues.is_empty() {
             cx.reject(reply_to.unwrap_or(ReplyTo::NOBODY), RequestError::Unmatched);
             return RouteOutcome::Stopped;
@@ -196,6 +211,7 @@ impl TenantHandle {
         defer_birth_certificate(cx, route, &message, &options);
 
         let route = route.clone();
+        let chained_routes = chained.unwrap_or_default();
         RouteOutcome::Persist(
             RoutedPublish { reply_to, message, route, targets, chained_routes, dead_letter: None },
             PublishOptions { ack_level, block_when_full, report_queue_drops, extras, ..options },

@@ -73,8 +73,9 @@ impl TenantHandle {
         route: &Arc<Route>,
     ) {
         match self.route_publish(cx, reply_to, options, publish, route, None) {
-            RouteOutcome::Live { message, chained_routes } => {
-                let matched = self.deliver_unstored(cx, &message, route, &chained_routes);
+            RouteOutcome::Live { message, chained } => {
+                let chained_routes = chained.as_deref().unwrap_or_default();
+                let matched = self.deliver_unstored(cx, &message, route, chained_routes);
                 if let Some(reply_to) = reply_to.filter(|to| to.request_id.is_some()) {
                     cx.reply(reply_to, Reply::Published(Published { matched, queues: 0 }));
                 }
