@@ -52,6 +52,9 @@ class Broker:
             # The reply shows that the broker has handled a command that has no reply of its own.
             channel.exchange_declare("amq.direct", passive=True)
         except pika.exceptions.ChannelClosedByBroker as error:
+            # pika raises the same error once more when it next processes the events of the connection.
+            with contextlib.suppress(pika.exceptions.ChannelClosedByBroker):
+                self.connection.process_data_events(0)
             return "closed", error.reply_code
         except pika.exceptions.UnroutableError:
             return "returned", None
