@@ -4,6 +4,7 @@ import hashlib
 import json
 import os
 import random
+import shutil
 import subprocess
 
 import pytest
@@ -59,6 +60,17 @@ def assert_usage_error(done, *words):
     assert len(lines) == 1 and not done.stdout, done
     for word in words:
         assert str(word) in lines[0], lines[0]
+
+
+@pytest.mark.parametrize("verb", ["inspect", "verify"])
+def test_changed_settings_are_not_called_leftovers(populated, tmp_path, verb):
+    copy = shutil.copytree(populated.data, tmp_path / "copy")
+    for name in ("config-changes.json", "config-changes.json.new", "notes.txt"):
+        (copy / name).write_text('{"values": {}, "history": []}')
+
+    done = run_cli("storage", verb, "--data-dir", copy, "-o", "json", timeout=60)
+    leftovers = json.loads(done.stdout)["leftovers"]
+    assert "notes.txt" in leftovers and not [name for name in leftovers if name.startswith("config")]
 
 
 def test_inspect_reports_files_and_logs(populated, unchanged):

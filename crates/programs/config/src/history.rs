@@ -62,6 +62,12 @@ pub struct ValueChange {
 }
 
 impl ConfigHistory {
+    /// Returns `true` if the history uses the file with this name in the data directory.
+    #[must_use]
+    pub fn uses_file(name: &str) -> bool {
+        name == FILE || name == NEXT_FILE
+    }
+
     /// Reads the history from the data directory. A missing file is an empty history.
     ///
     /// # Errors

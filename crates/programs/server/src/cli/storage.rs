@@ -22,7 +22,7 @@ use storage_journal::inspect::{Contents, Corruption, DataDir, FileRole, VerifyRe
 use storage_journal::vfs::RealFs;
 
 use super::{ConfigArgs, one_line, print, print_error};
-use config::ProtocolSection;
+use config::{ConfigHistory, ProtocolSection};
 
 /// Exit status when corruption was found.
 const EXIT_CORRUPT: u8 = 1;
@@ -163,7 +163,8 @@ fn verify(
     format: FormatArgs,
     out: &mut impl Write,
 ) -> Result<bool, CommandError> {
-    let report = data_dir.verify()?;
+    let mut report = data_dir.verify()?;
+    remove_configuration_files(&mut report.leftovers);
     if let Some(other) =
         report.corruptions.iter().find(|found| found.part == FileRole::OtherVersion)
     {
@@ -192,6 +193,11 @@ fn verify(
         }
     }
     Ok(intact)
+}
+
+/// The storage engine lists each file that is not its own, but the server needs these ones.
+fn remove_configuration_files(leftovers: &mut Vec<String>) {
+    leftovers.retain(|name| !ConfigHistory::uses_file(name));
 }
 
 /// Prints a line about the records that a replica has yet to fetch, if there are any.

@@ -9,8 +9,8 @@ use storage::LogId;
 use storage_journal::inspect::{DataDir, DataFileSummary, Inventory, LogSummary};
 
 use super::{
-    CommandError, FormatArgs, OutputFormat, corruptions_json, owner_text, owners, put_owner, time,
-    write_missing,
+    CommandError, FormatArgs, OutputFormat, corruptions_json, owner_text, owners, put_owner,
+    remove_configuration_files, time, write_missing,
 };
 use crate::cli::print_error;
 
@@ -20,7 +20,8 @@ pub(super) fn run(
     format: FormatArgs,
     out: &mut impl Write,
 ) -> Result<bool, CommandError> {
-    let inventory = data_dir.inspect()?;
+    let mut inventory = data_dir.inspect()?;
+    remove_configuration_files(&mut inventory.leftovers);
     let owners = data_dir.contents().map(|contents| owners(&contents)).unwrap_or_default();
     match format.output {
         OutputFormat::Json => writeln!(out, "{:#}", as_json(&inventory, &owners))?,
