@@ -43,15 +43,19 @@ async def through_nats(subject):
 
 
 def through_amqp(subject):
-    connection = pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1"))
-    channel = connection.channel()
-    queue = channel.queue_declare("", exclusive=True).method.queue
-    channel.queue_bind(queue, "amq.topic", subject)
-    for method, _, body in channel.consume(queue, auto_ack=True, inactivity_timeout=WAIT_S):
-        if method is not None:
+    got = threading.Event()
+
+    def on_message(_channel, method, _properties, body):
+        if not got.is_set():
             show("AMQP", method.routing_key, body)
-        break
-    connection.close()
+            got.set()
+
+    with pika.Connection(pika.ConnectionParameters("127.0.0.1")) as connection:
+        channel = connection.channel()
+        queue = channel.queue_declare("", exclusive=True).method.queue
+        channel.queue_bind(queue, "amq.topic", subject)
+        channel.basic_consume(queue, on_message, auto_ack=True)
+        got.wait(WAIT_S)
 
 
 def through_kafka(subject):
