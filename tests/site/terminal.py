@@ -34,6 +34,8 @@ class Terminal:
         # Debian installs mosquitto and ip in /usr/sbin, which is only on the PATH of root.
         path = [programs, venv / "bin", venv.parent / "bin", os.environ["PATH"], "/usr/sbin"]
         variables = {"HOME": str(home), "XDG_CONFIG_HOME": str(home / ".config"), "PATH": ":".join(map(str, path))}
+        # docs/guides/clients/amqp.md tells the reader about this warning of pika.
+        variables["PYTHONWARNINGS"] = "ignore:BlockingConnection is deprecated"
         self.shell = subprocess.Popen(
             [*NAMESPACES, *(WITHOUT_ROOT if os.geteuid() else []), "bash", "--norc"],
             cwd=home,
