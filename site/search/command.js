@@ -7,11 +7,13 @@
 import { existsSync, readdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { parseArgs } from "node:util";
-import { unescapeAll } from "markdown-it/lib/common/utils.mjs";
+import MarkdownIt from "markdown-it";
 import MiniSearch from "minisearch";
 import { addressOf, DOCS, pagesIn, readContents } from "../build/pages.js";
 import ManualSearch, { INDEX_OPTIONS } from "./ranking.js";
 import { sectionsOf } from "./sections.js";
+
+const { unescapeAll } = new MarkdownIt().utils;
 
 async function loadBuiltIndex(site) {
   const chunks = join(site, "assets/chunks");
