@@ -13,7 +13,7 @@ from harness.amqp10 import connect, receiver, send, sender, take
 from harness.cluster import BalancedCluster
 from harness.management import Management
 from harness.server import Server
-from harness.waiting import TIMEOUT, wait_until
+from harness.waiting import TIMEOUT, let_time_pass, wait_until
 
 DEPTH = 12_000
 
@@ -99,12 +99,14 @@ def test_dead_letter_that_waits_for_a_full_queue_survives_a_crash_and_is_counted
     wait_until(lambda: queue(server, "DLQ")["ready"] == 1, "the first one is stored")
     assert queue(server, "invoices")["awaiting_dead_letter"] == 1
     assert Management.of(server).request("DELETE", "queues/%2F/invoices?if-empty=true")[0] == 400
-    server.kill_and_restart()
 
+    let_time_pass(2, "a crash before the next flush would return the message to the queue")
+    server.kill_and_restart()
+    wait_until(lambda: queue(server, "invoices").get("awaiting_dead_letter") == 1, "the second one waits again")
+
+    assert Management.of(server).request("DELETE", "queues/%2F/invoices")[0] == 204
+    wait_until(lambda: "dropped a dead letter of queue invoices" in server.log(), "the loss is logged")
     with connect(server.address("amqp")) as connection:
-        reject(connection, "second")
-        assert Management.of(server).request("DELETE", "queues/%2F/invoices")[0] == 204
-        wait_until(lambda: "dropped a dead letter of queue invoices" in server.log(), "the loss is logged")
         assert take(receiver(connection, "DLQ"))[0].body == "first"
 
 
