@@ -88,4 +88,9 @@ def test_scenario_gives_its_result(broker, applications, scenario):
     while (result := applications.stdout.readline().strip()) == "CRASH":
         broker.kill_and_restart()
         print(file=applications.stdin, flush=True)
-    assert result == (ARTEMIS_RESULTS if isinstance(broker, Artemis) else RESULTS)[scenario]
+
+    expected = [(ARTEMIS_RESULTS if isinstance(broker, Artemis) else RESULTS)[scenario]]
+    if isinstance(broker, BalancedCluster) and scenario == "crash-camel-between-commits":
+        # Only the leader is killed, and a connection to another node keeps its transaction.
+        expected.append("[committed], 0 orders, 1 results")
+    assert result in expected
