@@ -3,7 +3,7 @@
   <groupId>robustmq</groupId>
   <artifactId>kafka-client-tests</artifactId>
   <version>1</version>
-  <description>The tests of Kafka's clients. They also need the jars of tests/interop/clients/java, in the same version</description>
+  <description>The tests of Kafka's clients, with the clients and the broker classes of their own release</description>
   <properties>
     <kafka>4.3.1</kafka>
   </properties>
@@ -46,6 +46,16 @@
       <version>${kafka}</version>
       <classifier>test</classifier>
       <exclusions><exclusion><groupId>*</groupId><artifactId>*</artifactId></exclusion></exclusions>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka-clients</artifactId>
+      <version>${kafka}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>kafka_2.13</artifactId>
+      <version>${kafka}</version>
     </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>

@@ -65,7 +65,7 @@ def results(request, tmp_path_factory):
     classes = [item.callspec.params["name"] for item in request.session.items]
     others = [rf"{name.rpartition('.')[2]}\.(?!(?:{'|'.join(tests)})$).*" for name, tests in PARTIAL_CLASSES.items()]
     selection = f"(?!(?:{'|'.join([*SKIPPED, *others])})$)(?:{SELECTION or '.*'})"
-    command = ["java", *JVM_OPTIONS, "-Xmx2g", "-cp", f"{cache()}/peers/kafka-tests/*:{cache()}/maven/*"]
+    command = ["java", *JVM_OPTIONS, "-Xmx2g", "-cp", f"{cache()}/peers/kafka-tests/*"]
     command += [HERE / "Runner.java", binary(), directory, os.environ.get("KAFKA_THREADS", "8"), selection]
     subprocess.run(command + classes, stdin=subprocess.DEVNULL, check=True)
     return directory
