@@ -30,6 +30,7 @@ import types
 from benchlib import loads, page, servers
 from benchlib.environment import ROOT, build, commit, log_progress, machine, raise_descriptor_limit, run
 from benchlib.mqtt_client import write_retained
+from benchlib.pauses import StealMeter
 from benchlib.section import load_results, save_results
 
 # The protocol and the start function of each peer.
@@ -158,10 +159,14 @@ def measure(scenario, running, options, deadline):
                 if not options.quick:
                     os.sync()
                 server().reset_peak_rss()
-                one = runs[side] = scenario.load.measure(server(), options) | {"peak_rss": server().peak_rss()}
+                with StealMeter() as steal:
+                    one = scenario.load.measure(server(), options)
+                runs[side] = one | {"peak_rss": server().peak_rss(), "steal": steal.share}
                 if not one["rate"] or not one["per_cpu"]:
                     raise loads.LoadError("no message arrived")
-                log_progress(f"  {side}: {one['rate']:,.0f}/s, {one['per_cpu']:,.0f} per CPU second")
+                log_progress(
+                    f"  {side}: {one['rate']:,.0f}/s, {one['per_cpu']:,.0f} per CPU second, {steal.share:.0%} stolen"
+                )
             result["rounds"].append(runs)
             if number > 0 and 2 * time.monotonic() - began > deadline:
                 break

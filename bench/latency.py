@@ -22,7 +22,7 @@ import time
 
 from benchlib import clusters, latency_page, loads, servers
 from benchlib.environment import ROOT, build, commit, log_progress, machine, run
-from benchlib.pauses import PauseDetector
+from benchlib.pauses import PauseDetector, StealMeter
 from benchlib.section import save_results
 
 # The title, the messages per second (None for one message at a time) and the payload bytes of each load.
@@ -126,12 +126,6 @@ def measure_with_tier(scratch, rate, size, options):
     return result if uploaded >= rate * size else {"error": "no uploads"}
 
 
-def stolen_seconds():
-    """Returns the time for which a hypervisor has withheld the cores, on average."""
-    ticks = int(pathlib.Path("/proc/stat").read_text().split()[8])
-    return ticks / os.sysconf("SC_CLK_TCK") / os.cpu_count()
-
-
 def systems_of(load, options):
     """Returns the function that measures each system under a load."""
 
@@ -157,14 +151,12 @@ def run_without_pauses(run_system, rate, size, options):
         # Otherwise the kernel would write one server's data while the next one waits for fsync.
         os.sync()
         with tempfile.TemporaryDirectory(prefix="robustmq-bench-", dir=options.directory) as directory:
-            began, stolen = time.monotonic(), stolen_seconds()
-            with PauseDetector() as pauses:
+            with StealMeter() as steal, PauseDetector() as pauses:
                 result = run_system(pathlib.Path(directory), rate, size, options)
-            steal = (stolen_seconds() - stolen) / (time.monotonic() - began)
         if pauses.share <= PAUSED_SHARE_MAX:
-            return result | {"steal": steal}
+            return result | {"steal": steal.share}
         log_progress(f"discarded a run, because the machine was paused for {pauses.share:.1%} of it")
-    return {"error": "the machine was paused", "steal": steal}
+    return {"error": "the machine was paused", "steal": steal.share}
 
 
 def measure_all(options):

@@ -1,10 +1,11 @@
-"""Detects the pauses of a virtual machine.
+"""Detects the pauses of a virtual machine, and measures its steal time.
 
 Some hypervisors stop a machine every 100 ms while its cores and its disk are all busy, and report no steal time for
 that. Such a pause raises the 99th percentile of any program to several milliseconds.
 """
 
 import multiprocessing
+import os
 import pathlib
 import time
 
@@ -40,3 +41,20 @@ class PauseDetector:
         self.process.kill()
         self.process.join()
         self.share = self.paused.value / (time.monotonic() - self.began)
+
+
+def stolen_seconds():
+    """Returns the time for which a hypervisor has withheld the cores, on average."""
+    ticks = int(pathlib.Path("/proc/stat").read_text().split()[8])
+    return ticks / os.sysconf("SC_CLK_TCK") / os.cpu_count()
+
+
+class StealMeter:
+    """A context manager. Afterwards, `share` is the part of its time in which a hypervisor withheld a core."""
+
+    def __enter__(self):
+        self.stolen, self.began = stolen_seconds(), time.monotonic()
+        return self
+
+    def __exit__(self, *_):
+        self.share = (stolen_seconds() - self.stolen) / (time.monotonic() - self.began)
