@@ -88,7 +88,7 @@ cluster: quick-build ## everyday: make the quick build and start three nodes wit
 
 quick-build: toolchain console ## builds: build the programs into ./bin, and optimize only the message path
 	@test -x $(CARGO_TARGET_DIR)/debug/robust-server || \
-		echo 'The first build compiles about 500 crates, in 7 to 14 minutes on two cores. Later builds compile only what changed.'
+		echo 'The first build compiles about 500 crates, in about 12 minutes on two cores. Later builds compile only what changed.'
 	cargo build --config .cargo/quick.toml $(BUILD_PROGRAMS)
 	@mkdir -p bin && install $(addprefix $(CARGO_TARGET_DIR)/debug/,$(PROGRAMS)) bin
 

@@ -31,8 +31,8 @@ STATEMENTS = {
         "| Stable | A single node with {stable_protocols},",
         "| Stable | [AMQP 1.0 and JMS](docs/guides/clients/amqp10.md)",
         "| Missing | STOMP, MQTT-SN, CoAP, Kerberos,",
-        "The first build takes about {build_minutes[0]} minutes on two fast cores, and {build_minutes[1]} ",
-        "`make test` then takes about {test_minutes} minutes on the fast ones.",
+        "The first build takes about {build_minutes} minutes on two cores,",
+        "`make test` then takes about {test_minutes} minutes.",
         "on these ports: {ports}.",
         "<http://localhost:{http_port}>",
         "that of {peers}]",
@@ -50,8 +50,8 @@ STATEMENTS = {
         "| 稳定 | 单节点上的 {stable_protocols}，",
         "| 稳定 | [AMQP 1.0 和 JMS](docs/guides/clients/amqp10.md)",
         "| 不支持 | STOMP、MQTT-SN、CoAP、Kerberos、",
-        "约需 {build_minutes[0]} 分钟，在较慢的双核机器上约需 {build_minutes[1]} 分钟。",
-        "`make test` 在较快的机器上约需 {test_minutes} 分钟。",
+        "首次构建在双核机器上约需 {build_minutes} 分钟，",
+        "`make test` 约需 {test_minutes} 分钟。",
         "端口如下：{ports}。",
         "<http://localhost:{http_port}>",
         "相对于 {peers} 的倍数",
@@ -68,10 +68,6 @@ STATEMENTS = {
 # The comma and the conjunction of a list.
 SEPARATORS = {"README.md": (", ", " and "), "README.zh-CN.md": ("、", " 和 ")}
 CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
-
-
-def build_minutes():
-    return re.search(r"in (\d+) to (\d+) minutes on two cores", (ROOT / "Makefile").read_text()).groups()
 
 
 def measured_minutes(command):
@@ -139,7 +135,7 @@ def readme(request, robustmq, monkeypatch):
         "stable_protocols": listed(name.replace("AMQP", "AMQP 0-9-1") for name in ports),
         "ports": comma.join(f"{name} {listed(numbers)}" for name, numbers in ports.items()),
         "http_port": http_port,
-        "build_minutes": build_minutes(),
+        "build_minutes": measured_minutes("make run"),
         "test_minutes": measured_minutes("make test"),
     }
     prose = " ".join(CODE_BLOCK.sub("", (ROOT / request.param).read_text()).split())
@@ -171,9 +167,9 @@ def test_diagram_shows_the_protocols():
     assert sorted(shown) == sorted(set(PROTOCOLS.values()))
 
 
-def test_makefile_and_quick_start_have_the_measured_build_time():
-    assert int(build_minutes()[0]) == measured_minutes("make run")
-    assert "{} to {} minutes".format(*build_minutes()) in " ".join((ROOT / "docs/start.md").read_text().split())
+@pytest.mark.parametrize("name", ["Makefile", "docs/start.md"])
+def test_makefile_and_quick_start_have_the_measured_build_time(name):
+    assert f"about {measured_minutes('make run')} minutes on two cores" in " ".join((ROOT / name).read_text().split())
 
 
 @pytest.mark.parametrize("name", STATEMENTS)
