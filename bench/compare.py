@@ -44,6 +44,9 @@ OURS, THEIRS, BASELINE = "robustmq", "peer", "baseline"
 CONNECTIONS = 10_000
 RETAINED = 200_000
 STARTS = 5
+# A run is repeated if the hypervisor has withheld a core for more than this share of it.
+STEAL_SHARE_MAX = 0.05
+ATTEMPTS = 3
 
 
 @dataclasses.dataclass
@@ -133,6 +136,30 @@ def has_jetstream(server):
         return json.loads(lines.readline().removeprefix("INFO")).get("jetstream", False)
 
 
+def run_once(load, server, options):
+    """Returns the figures of one run of a load."""
+    # Otherwise the kernel would write one server's data while the other server waits for fsync.
+    if not options.quick:
+        os.sync()
+    server.reset_peak_rss()
+
+    with StealMeter() as steal:
+        figures = load.measure(server, options)
+    if not figures["rate"] or not figures["per_cpu"]:
+        raise loads.LoadError("no message arrived")
+    return figures | {"peak_rss": server.peak_rss(), "steal": steal.share}
+
+
+def run_undisturbed(load, server, options):
+    """Returns the figures of the first run with little steal time, or else those of the last attempt."""
+    for _ in range(ATTEMPTS):
+        figures = run_once(load, server, options)
+        if figures["steal"] <= STEAL_SHARE_MAX or options.quick:
+            break
+        log_progress(f"  the hypervisor withheld a core for {figures['steal']:.0%} of a run")
+    return figures
+
+
 def measure(scenario, running, options, deadline):
     """Returns the result of a scenario with the rounds that completed, or None if the server lacks the feature."""
     sides = [OURS, THEIRS]
@@ -155,18 +182,8 @@ def measure(scenario, running, options, deadline):
         for number in range(options.rounds):
             began, runs = time.monotonic(), {}
             for side in sides[:: -1 if number % 2 else 1]:
-                # Otherwise the kernel would write one server's data while the other server waits for fsync.
-                if not options.quick:
-                    os.sync()
-                server().reset_peak_rss()
-                with StealMeter() as steal:
-                    one = scenario.load.measure(server(), options)
-                runs[side] = one | {"peak_rss": server().peak_rss(), "steal": steal.share}
-                if not one["rate"] or not one["per_cpu"]:
-                    raise loads.LoadError("no message arrived")
-                log_progress(
-                    f"  {side}: {one['rate']:,.0f}/s, {one['per_cpu']:,.0f} per CPU second, {steal.share:.0%} stolen"
-                )
+                one = runs[side] = run_undisturbed(scenario.load, server(), options)
+                log_progress(f"  {side}: {one['rate']:,.0f}/s, {one['per_cpu']:,.0f} per CPU second")
             result["rounds"].append(runs)
             if number > 0 and 2 * time.monotonic() - began > deadline:
                 break
