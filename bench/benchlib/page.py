@@ -152,11 +152,13 @@ def details(results):
         for side, name in (("robustmq", "RobustMQ"), ("peer", NAMES[scenario["peer"]])):
             lost = sum(runs[side].get("lost", 0) for runs in scenario["rounds"])
             cells = [spread(samples(scenario, side, metric)) for metric in ("rate", "per_cpu")]
-            rows.append([scenario["title"], name, str(len(scenario["rounds"])), *cells, f"{lost:,}"])
+            cells += [f"{lost:,}", f"{max(samples(scenario, side, 'steal')):.1%}"]
+            rows.append([scenario["title"], name, str(len(scenario["rounds"])), *cells])
     return paragraphs(
         footprint(results),
-        "The next table shows the median of all rounds (lowest to highest).",
-        table(["Scenario", "Server", "Rounds", "Messages/s", "Messages per CPU second", "Lost"], rows),
+        "The next table shows the median of all rounds (lowest to highest). Steal time is the highest share of a round\n"
+        "in which the hypervisor withheld a core.",
+        table(["Scenario", "Server", "Rounds", "Messages/s", "Messages per CPU second", "Lost", "Steal time"], rows),
         table(["Scenario", "Load"], [[one["title"], f"`{one['command']}`"] for one in results["scenarios"].values()]),
     )
 

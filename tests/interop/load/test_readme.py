@@ -39,7 +39,8 @@ STATEMENTS = {
         "on {cores} cores that the server shares",
         "at least {margin:.0%} more messages per second in {faster} of {scenarios} scenarios.",
         "less memory than {larger_peers} in all of theirs.",
-        'It handles fewer messages per CPU second in "{costlier}" ({costlier_ratios}).',
+        "It delivers fewer messages per second in {slower}.",
+        "It handles fewer per CPU second in {costlier}.",
         "more memory in {more_memory} of {small_scenarios} scenarios against {smaller_peers},",
         "idles at {idle} MB against Mosquitto's {peer_idle} MB.",
         "median MQTT latency is {latency} ms against {peer_latency} ms for Mosquitto,",
@@ -58,7 +59,8 @@ STATEMENTS = {
         "共用 {cores} 个 CPU 核心",
         "在 {scenarios} 个场景中，有 {faster} 个场景的每秒消息数至少高出 {margin:.0%}。",
         "在与 {larger_peers} 对比的所有场景中，内存占用都更低。",
-        "：在“{costlier}”场景中，每 CPU 秒处理的消息较少（{costlier_ratios}）。",
+        "每秒消息数较少的场景是{slower}。",
+        "每 CPU 秒处理的消息较少的场景是{costlier}。",
         "在与 {smaller_peers} 对比的 {small_scenarios} 个场景中，有 {more_memory} 个场景的内存占用更高。",
         "空闲时内存占用为 {idle} MB，Mosquitto 为 {peer_idle} MB。",
         "延迟中位数为 {latency} ms，不刷盘的 Mosquitto 为 {peer_latency} ms。",
@@ -67,6 +69,8 @@ STATEMENTS = {
 }
 # The comma and the conjunction of a list.
 SEPARATORS = {"README.md": (", ", " and "), "README.zh-CN.md": ("、", " 和 ")}
+# A scenario in which the peer is ahead, and the ratio.
+LOSS = {"README.md": '"{}" ({}×)', "README.zh-CN.md": "“{}”（{}×）"}
 CODE_BLOCK = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -87,14 +91,15 @@ def default_ports(listeners):
     return ports, ports.pop("HTTP")[0]
 
 
-def benchmark_figures(listed):
+def benchmark_figures(listed, loss):
     page, latency = (importlib.import_module(f"benchlib.{name}") for name in ("page", "latency_page"))
     results = page.load_results(page.KIND)
     scenarios = page.measured(results)
-    slower = [one["title"] for one in scenarios if page.ratio(one, "rate") < 1]
-    assert not slower, "the READMEs need a statement about the scenarios with a lower rate than the peer's"
 
-    costlier = [one for one in scenarios if page.ratio(one, "per_cpu") < 1]
+    def losses(metric):
+        ratios = {one["title"]: page.ratio(one, metric) for one in scenarios}
+        return listed(loss.format(title, page.times(ratio)) for title, ratio in ratios.items() if ratio < 1)
+
     more_memory = [one for one in scenarios if page.ratio(one, "peak_rss") > 1]
     peers = dict.fromkeys(one["peer"] for one in scenarios)
     smaller = dict.fromkeys(one["peer"] for one in more_memory)
@@ -106,8 +111,8 @@ def benchmark_figures(listed):
         "scenarios": len(scenarios),
         "margin": MARGIN,
         "faster": sum(page.ratio(one, "rate") >= 1 + MARGIN for one in scenarios),
-        "costlier": listed(one["title"] for one in costlier),
-        "costlier_ratios": listed(page.times(page.ratio(one, "per_cpu")) + "×" for one in costlier),
+        "slower": losses("rate"),
+        "costlier": losses("per_cpu"),
         "larger_peers": listed(page.NAMES[peer] for peer in peers if peer not in smaller),
         "smaller_peers": listed(page.NAMES[peer] for peer in smaller),
         "more_memory": len(more_memory),
@@ -130,7 +135,7 @@ def readme(request, robustmq, monkeypatch):
         return comma.join(others) + conjunction + last if others else last
 
     ports, http_port = default_ports(set(re.findall(r"\blistening (\w+) ", robustmq.log())))
-    facts = benchmark_figures(listed) | {
+    facts = benchmark_figures(listed, LOSS[request.param]) | {
         "protocols": listed(ports),
         "stable_protocols": listed(name.replace("AMQP", "AMQP 0-9-1") for name in ports),
         "ports": comma.join(f"{name} {listed(numbers)}" for name, numbers in ports.items()),
