@@ -17,6 +17,8 @@ target=${1:-x86_64}-unknown-linux-musl
 export CFLAGS="${CFLAGS:-} -fno-asynchronous-unwind-tables -fno-unwind-tables"
 # Only functions that can unwind get unwind tables, and panic messages omit the registry directory.
 export RUSTFLAGS="${RUSTFLAGS:-} -C force-unwind-tables=no --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}/registry/src/="
+# Frame pointers make the unwind tables and the instructions that access the stack smaller.
+RUSTFLAGS+=" -C force-frame-pointers=yes"
 # Unlike Zig, the toolchain's own linker folds identical functions.
 RUSTFLAGS+=" -C linker=rust-lld -C link-self-contained=yes -C relocation-model=static"
 selection=(--target "$target" -p server --no-default-features --features edge)
