@@ -115,6 +115,8 @@ END
     install -D "$(PATH=$runtime/bin:$PATH command -v busybox)" pause/busybox
     install -D --strip "$server" server/robust-server
     ldd "$server" | grep -o '/[^ ]*' | xargs cp -L --parents -t server
+    # The loader needs its cache to find libraries outside its default directories, such as those of a newer GCC.
+    cp --parents -t server /etc/ld.so.cache
     await ctr version
     import_image pause '["localhost/pause:1"]' '{"Entrypoint": ["/busybox", "sleep", "100000"]}'
     import_image server '["robustmq:old", "robustmq:new"]' \

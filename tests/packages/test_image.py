@@ -73,8 +73,10 @@ class Container:
         self.environment = dict(item.split("=", 1) for item in self.config["Env"])
         self.root = Path(output("buildah", "mount", output("buildah", "from", "--pull-never", "robustmq")))
         (self.root / "proc").mkdir(exist_ok=True)
-        for library in set(re.findall(r"(/\S+) \(0x", output("ldd", *programs))):
-            self.append(library, Path(library).read_bytes())
+        libraries = set(re.findall(r"(/\S+) \(0x", output("ldd", *programs)))
+        # The loader needs its cache to find libraries outside its default directories, such as those of a newer GCC.
+        for path in (*libraries, "/etc/ld.so.cache"):
+            self.append(path, Path(path).read_bytes())
 
     def append(self, name, content):
         path = self.root / name.lstrip("/")
