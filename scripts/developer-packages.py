@@ -7,6 +7,7 @@ import gzip
 import hashlib
 import io
 import json
+import os
 import platform
 import stat
 import subprocess
@@ -50,7 +51,10 @@ def stripped(program):
 
     # Unlike the system's `strip`, the tool of the Rust toolchain supports every architecture.
     libraries = Path(notices.output_of("rustc", "--print=target-libdir").strip())
-    return subprocess.check_output([libraries.parent / "bin/rust-objcopy", "--strip-all", program, "-"])
+    command = [libraries.parent / "bin/rust-objcopy", "--strip-all", program, "-"]
+    # Without the component `llvm-tools`, the tool does not find the toolchain's LLVM library by itself.
+    sysroot = notices.output_of("rustc", "--print=sysroot").strip()
+    return subprocess.check_output(command, env=os.environ | {"LD_LIBRARY_PATH": f"{sysroot}/lib"})
 
 
 def mode(name):
