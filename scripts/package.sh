@@ -19,6 +19,8 @@ dist=$CARGO_TARGET_DIR/dist
 features=server/full
 # The toolchain's own linker. Only Zig can link the C++ library that RocksDB needs.
 with_lld="-C linker=rust-lld -C link-self-contained=yes"
+# Unlike other compilers, Zig generates debug information by default, which takes time and is then stripped.
+export CFLAGS="${CFLAGS:-} -g0" CXXFLAGS="${CXXFLAGS:-} -g0"
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
 # build TARGET FEATURES RUSTFLAGS
