@@ -5,8 +5,6 @@ use std::time::Duration;
 use admin_api::{Cause, StreamTaskState, StreamTaskStatus};
 use tokio::time::Instant;
 
-use crate::task::Stage;
-
 /// The time without an error that ends a failure. A task can run briefly in each retry.
 const RECOVERY_MS: i64 = 5_000;
 /// The number of consecutive refused records that show that the destination is at fault.
@@ -41,6 +39,16 @@ pub(super) enum Rejecting {
     FieldsMissing(String),
 }
 
+/// The number of records whose batches have ended since the last sample, and the dead letters among them.
+///
+/// The counters of the status cannot replace this, because a task raises them at different times. A sample
+/// between those times would count a dead letter again as a success.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub(super) struct Completed {
+    pub(super) records: f64,
+    pub(super) letters: f64,
+}
+
 /// A period in which a backlog has not fallen clearly.
 #[derive(Clone, Copy, Debug)]
 struct Growth {
@@ -58,14 +66,13 @@ pub(super) struct Symptoms {
     pub(super) refused: usize,
     /// The time for which the task collects records on purpose.
     pub(super) intended_delay: Duration,
-    /// The last stage in which one of the newest dead letters has failed, and the reason of the last.
-    pub(super) failed_stage: Stage,
+    /// The reason of the last dead letter.
     pub(super) letter_reason: String,
     /// The time of the last gap of unknown size.
     pub(super) gap_ms: Option<i64>,
     /// The number of records that were removed before the task read them, and the time of the last.
     pub(super) lost: Option<(u64, i64)>,
-    previous: StreamTaskStatus,
+    previously_sent: u64,
     failing_since_ms: Option<i64>,
     last_failure_ms: i64,
     rejecting_since_ms: Option<i64>,
@@ -87,14 +94,16 @@ impl Symptoms {
     pub(super) fn sample(
         &mut self,
         status: &StreamTaskStatus,
+        completed: Completed,
         rejecting: Option<Rejecting>,
         now: Instant,
         now_ms: i64,
     ) -> Vec<(Cause, i64)> {
         // An error counts from the last record that was sent.
-        if status.sent > self.previous.sent {
+        if status.sent > self.previously_sent {
             self.failing_since_ms = None;
         }
+        self.previously_sent = status.sent;
         let failure = self.failure_cause(status);
         if failure.is_some() {
             self.last_failure_ms = now_ms;
@@ -104,7 +113,7 @@ impl Symptoms {
         }
         let failure = failure.zip(self.failing_since_ms);
 
-        let is_frequent = self.has_many_letters(status, now);
+        let is_frequent = self.has_many_letters(completed, now);
         let rejection = match rejecting {
             Some(Rejecting::DeadLetters(reason)) => {
                 Some(Cause::DeadLetters { reason, is_frequent })
@@ -120,7 +129,6 @@ impl Symptoms {
         let growth =
             is_slow.then(|| Cause::BacklogGrowing { records: status.backlog.unwrap_or(0) });
         let growth = track(&mut self.growing_since_ms, growth, now_ms);
-        self.previous.clone_from(status);
 
         // The checks above update their state, so they also run for a paused task.
         let is_paused = status.state == StreamTaskState::Paused;
@@ -147,24 +155,19 @@ impl Symptoms {
         Some(Cause::Failed { error: error.to_owned() })
     }
 
-    fn has_many_letters(&mut self, status: &StreamTaskStatus, now: Instant) -> bool {
-        let letters = status.dead_lettered - self.previous.dead_lettered;
-        if letters > 0 {
+    fn has_many_letters(
+        &mut self,
+        Completed { records, letters }: Completed,
+        now: Instant,
+    ) -> bool {
+        if letters > 0.0 {
             self.last_letter_at = Some(now);
         }
-
-        // A rule that filters out most records can still fail for all others, so the filtered ones count
-        // only against the failures of the filter.
-        let used = |status: &StreamTaskStatus| match self.failed_stage {
-            Stage::Filter => status.received,
-            Stage::Transform | Stage::Output => status.received.saturating_sub(status.filtered),
-        };
-        let records = used(status).saturating_sub(used(&self.previous)).max(letters) as f64;
 
         // The new records replace the oldest ones.
         let kept = ((RECENT_RECORDS - records) / self.recent_records.max(1.0)).clamp(0.0, 1.0);
         self.recent_records = self.recent_records * kept + records;
-        self.recent_letters = self.recent_letters * kept + letters as f64;
+        self.recent_letters = self.recent_letters * kept + letters;
 
         self.recent_letters >= LETTERS_MIN.max(LETTERS_SHARE * self.recent_records)
             && self.last_letter_at.is_some_and(|at| now - at < LETTERS_TIME)
@@ -191,26 +194,32 @@ mod tests {
     use super::*;
 
     /// Takes a sample in each of ten minutes, and returns the minutes with an alarm of a kind.
-    fn raised(kind: AlarmKind, change: impl Fn(u64, &mut StreamTaskStatus)) -> Vec<u64> {
+    fn raised(
+        kind: AlarmKind,
+        change: impl Fn(u64, &mut StreamTaskStatus, &mut Completed),
+    ) -> Vec<u64> {
         let mut symptoms = Symptoms::default();
         let mut status = StreamTaskStatus::default();
         let start = Instant::now();
         let is_raised = |minute: &u64| {
-            change(*minute, &mut status);
+            let mut completed = Completed::default();
+            change(*minute, &mut status, &mut completed);
             let now_ms = minute.cast_signed() * 60_000;
             let now = start + Duration::from_secs(60 * minute);
-            symptoms.sample(&status, None, now, now_ms).into_iter().any(|(cause, since_ms)| {
-                let object = ObjectRef::new(ObjectKind::Pipeline, "", "p");
-                let problem = Problem { object, cause, since_ms };
-                problem.kind() == kind && problem.is_alarming(now_ms)
-            })
+            symptoms.sample(&status, completed, None, now, now_ms).into_iter().any(
+                |(cause, since_ms)| {
+                    let object = ObjectRef::new(ObjectKind::Pipeline, "", "p");
+                    let problem = Problem { object, cause, since_ms };
+                    problem.kind() == kind && problem.is_alarming(now_ms)
+                },
+            )
         };
         (0..10).filter(is_raised).collect()
     }
 
     #[test]
     fn retries_raise_an_alarm_while_nothing_is_sent() {
-        let minutes = raised(AlarmKind::RuleFailing, |minute, status| {
+        let minutes = raised(AlarmKind::RuleFailing, |minute, status, _| {
             status.error = (minute < 7).then(String::new);
             status.sent = minute.min(4);
         });
@@ -219,9 +228,9 @@ mod tests {
 
     #[test]
     fn only_a_high_share_of_dead_letters_raises_an_alarm() {
-        let minutes = raised(AlarmKind::RuleDeadLetters, |minute, status| {
-            status.received += 1_000;
-            status.dead_lettered += if minute == 8 { 400 } else { 50 };
+        let minutes = raised(AlarmKind::RuleDeadLetters, |minute, _, completed| {
+            completed.records = 1_000.0;
+            completed.letters = if minute == 8 { 400.0 } else { 50.0 };
         });
         assert_eq!(minutes, [8]);
     }
@@ -229,7 +238,7 @@ mod tests {
     #[test]
     fn backlog_raises_an_alarm_until_it_falls_unless_the_task_fails() {
         for (error, expected) in [(None, vec![5, 6, 7]), (Some(String::new()), Vec::new())] {
-            let minutes = raised(AlarmKind::RuleBacklog, |minute, status| {
+            let minutes = raised(AlarmKind::RuleBacklog, |minute, status, _| {
                 status.backlog = Some(if minute < 8 { 100 * minute } else { 500 });
                 status.oldest_age_ms = Some(100_000);
                 status.error.clone_from(&error);
@@ -246,7 +255,8 @@ mod tests {
             error: Some("invalid value: sesame".to_owned()),
             ..StreamTaskStatus::default()
         };
-        let found = Symptoms::default().sample(&status, None, Instant::now(), 7);
+        let found =
+            Symptoms::default().sample(&status, Completed::default(), None, Instant::now(), 7);
         assert_eq!(found, [(Cause::Failed { error: DATABASE_ERROR.to_owned() }, 7)]);
     }
 }

@@ -220,9 +220,6 @@ impl TaskMonitor {
         let Observed { status, outcomes, symptoms, .. } = &mut *self.lock();
         status.dead_lettered += rejected.len() as u64;
         rejected.iter().for_each(|one| outcomes.count_rejected(one, now_ms));
-        if let Some(stage) = rejected.iter().map(|one| one.reason.stage).max() {
-            symptoms.failed_stage = stage;
-        }
         if let Some(last) = rejected.last() {
             symptoms.letter_reason = format!("{:.300}", last.reason.summary());
         }
@@ -333,8 +330,10 @@ impl TaskMonitor {
         let now_ms = now_ms();
         let is_running = status.state == StreamTaskState::Running;
         let rejecting = if is_running { outcomes.rejecting() } else { None };
+        let completed = outcomes.take_completed();
 
-        let found = symptoms.sample(status, rejecting, Instant::now(), now_ms).into_iter();
+        let found =
+            symptoms.sample(status, completed, rejecting, Instant::now(), now_ms).into_iter();
         let problems =
             found.map(|(cause, since_ms)| Problem { object: self.object.clone(), cause, since_ms });
         problems.filter(|problem| !problem.has_expired(now_ms)).collect()

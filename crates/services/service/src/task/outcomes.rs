@@ -14,7 +14,7 @@ use admin_api::{RejectedRecord, RejectionReason};
 use model::system_subjects::is_admin_subject;
 use serde::{Deserialize, Serialize};
 
-use crate::task::health::Rejecting;
+use crate::task::health::{Completed, Rejecting};
 use crate::task::missing_fields::EMPTY_SERIES;
 use crate::task::{MissingFields, Rejected, Stage};
 
@@ -83,6 +83,12 @@ pub(super) struct Outcomes {
     /// The number of accepted records without the missing fields, and the time of the last one.
     incomplete: u64,
     incomplete_at_ms: i64,
+    /// The records that have reached each stage, and the dead letters, in the batches that have ended
+    /// since [`Self::take_completed`].
+    completed_records: [f64; STAGES.len()],
+    completed_letters: f64,
+    /// The last stage in which a record has failed, in the newest batch with dead letters.
+    failed_stage: Stage,
 }
 
 impl Outcomes {
@@ -170,10 +176,29 @@ impl Outcomes {
             self.incomplete_at_ms = now_ms;
         }
 
+        let letters = |stage: Stage| -> f64 {
+            self.reasons.iter().map(|counted| counted.counts.in_batch[stage as usize]).sum()
+        };
+        if let Some(stage) = STAGES.into_iter().rfind(|stage| letters(*stage) > 0.0) {
+            self.failed_stage = stage;
+        }
+        self.completed_letters += letters(Stage::Filter);
+
         self.succeeded.add(Stage::Output, accepted);
         for stage in STAGES {
             self.replace_oldest(stage);
         }
+    }
+
+    /// Returns the records of the batches that have ended since the last call.
+    ///
+    /// A rule that filters out most records can still fail for all others, so only those count that have
+    /// reached the stage of the failures.
+    pub(super) fn take_completed(&mut self) -> Completed {
+        let records = take(&mut self.completed_records)[self.failed_stage as usize];
+        let letters = take(&mut self.completed_letters);
+        // Letters of earlier stages have not reached that stage.
+        Completed { records: records.max(letters), letters }
     }
 
     /// Replaces the oldest records of a stage with those of the current batch.
@@ -183,6 +208,7 @@ impl Outcomes {
         if added == 0.0 {
             return;
         }
+        self.completed_records[index] += added;
 
         let recent: f64 = self.all_counts().map(|counts| counts.recent[index]).sum();
         let kept = ((RECENT_RECORDS - added) / recent.max(1.0)).clamp(0.0, 1.0);
@@ -334,6 +360,18 @@ mod tests {
 
         (0..14).for_each(|_| count(&mut outcomes, "."));
         assert_eq!(outcomes.cause(), None);
+    }
+
+    #[test]
+    fn sample_during_a_batch_leaves_all_its_records_for_the_next_sample() {
+        let mut outcomes = Outcomes::default();
+        (0..9).for_each(|_| outcomes.count_rejected(&rejected("a"), 0));
+        assert_eq!(outcomes.take_completed(), Completed::default());
+
+        outcomes.count_skipped(Stage::Filter, 500);
+        outcomes.end_batch(1, 0);
+        assert_eq!(outcomes.take_completed(), Completed { records: 10.0, letters: 9.0 });
+        assert_eq!(outcomes.take_completed(), Completed::default());
     }
 
     #[test]
