@@ -2,11 +2,12 @@
 """Writes the documents that accompany the programs: LICENSE, third-party-notices.txt and PROGRAM.cdx.json.
 
 Pass the packages, the features and the target that `cargo build` got. The documents then name every crate of
-`cargo tree`, the libraries of packaging/bundled.toml, and the packages of the web console. The bills of materials are
+`cargo tree`, the software in packaging/bundled.toml, and the packages of the web console. The bills of materials are
 in the format CycloneDX 1.5. Crates that only run during the build have the scope "excluded".
 """
 
 import argparse
+import functools
 import json
 import os
 import re
@@ -23,8 +24,13 @@ CACHE = Path(os.environ.get("ROBUSTMQ_CACHE") or Path.home() / ".cache/robustmq"
 BUNDLED = tomllib.loads((ROOT / "packaging/bundled.toml").read_text())
 LICENSE_FILE = re.compile(r"(?i)((un)?licen[cs]e|copying|copyright|notice|authors)([-_.].*)?(?<!\.rs)")
 UNSHIPPED_DIRECTORY = re.compile(r"test|bench|example")
+# The words with which the BSD, MIT and ISC licenses begin, and the comments at the start of a Rust file.
+GRANT = re.compile(r"Redistribution and use|Permission is hereby granted|Permission to use")
+LEADING_COMMENTS = re.compile(r"(?s)(?:\s*(?://(?![/!])[^\n]*|/\*.*?\*/))+")
+HEADER_CHARS_MAX = 8192
 TREE_LINE = re.compile(r"(\d+)(\S+) v(\S+).*\|(\S*)")
 C_BUILDERS = {"cc", "cmake"}
+STANDARD_LIBRARY = "Rust standard library"
 CONSOLE_FEATURE = "admin-http/standard"
 # While this file exists, the Makefile builds with the feature of that name.
 LOCAL_EMBEDDINGS = ROOT / "bin/.local-embeddings"
@@ -95,6 +101,7 @@ class Build:
     def __init__(self, packages=("server", "cli"), features=None, has_default_features=True, target=None, is_zig=False):
         self.rustc = dict(re.findall(r"(?m)^(\w+): (.+)", output_of("rustc", "-vV")))
         self.rust_documents = Path(output_of("rustc", "--print=sysroot").strip()) / "share/doc/rust"
+        self.rust_libraries = Path(output_of("rustc", "--print=target-libdir").strip())
         self.target = target or self.rustc["host"]
         self.is_zig = is_zig
 
@@ -140,7 +147,27 @@ class Build:
         if CONSOLE_FEATURE in sources:
             others += console_components()
         program.dependencies |= {component.title for component in others}
+
+        # Cargo does not list the crates that are compiled into the standard library.
+        (standard_library,) = [one for one in others if one.name == STANDARD_LIBRARY]
+        for name, license in BUNDLED["standard_library_crates"].items():
+            component = self.standard_library_crate(name, license)
+            standard_library.dependencies.add(component.title)
+            crates.setdefault((name, component.version), component).is_linked = True
         return [program, *others, *(crates[crate] for crate in sorted(crates))]
+
+    def standard_library_crate(self, name, license):
+        """Takes the version from the paths of the sources in the compiled crate. It is the same for all targets."""
+        source = re.compile(rf"/{name}-(\d+\.\d+\.\d+)/src/".encode())
+        compiled = self.rust_libraries.glob(f"lib{name.replace('-', '_')}-*.rmeta")
+        found = source.search(b"".join(path.read_bytes() for path in compiled))
+        if not found:
+            sys.exit(f"notices.py: the standard library has no crate {name}. Correct packaging/bundled.toml.")
+
+        version = found[1].decode()
+        component = Component(name, version, license, [], purl=f"pkg:cargo/{name}@{version}")
+        component.texts = self.standard_texts(component, authors=[])
+        return component
 
     def library_component(self, library, directory):
         texts = [read(directory / name) for name in library.get("files", [])]
@@ -154,9 +181,10 @@ class Build:
         if "version" in library:
             name, pattern = library["version"]
             version = ".".join(str(int(number)) for number in matches(directory / name, pattern)[0])
-        elif library["requires"] == ["rust"]:
+        elif library["name"] == STANDARD_LIBRARY:
             version = self.rustc["release"]
-        return Component(library["name"], version, library["license"], texts, library["url"])
+        purl = library["purl"] + (f"@{version}" if version else "")
+        return Component(library["name"], version, library["license"], texts, library["url"], purl)
 
     def crate_component(self, crate, is_linked):
         name, version = crate
@@ -183,6 +211,8 @@ class Build:
         # The directory of a bundled library also has the licenses of its unused parts, so bundled.toml selects them.
         if not bundles_library:
             component.texts += [read(path) for path in nested]
+        if is_linked:
+            component.texts += source_notices(self.directory(crate))
         return component
 
     def standard_texts(self, component, authors):
@@ -196,14 +226,32 @@ class Build:
         return [f"Copyright (c) {holders}\n{component.url or ''}\nLicense: {component.license}", *texts]
 
 
-def license_files(directory):
-    """Returns the license files at the top of a crate, and those of the code that it has copied from elsewhere."""
-    found = []
+def shipped_files(directory):
+    """Yields the files of a crate, without its tests, benchmarks and examples."""
     for parent, directories, names in directory.walk():
         directories[:] = [name for name in directories if not UNSHIPPED_DIRECTORY.match(name)]
-        found += [parent / name for name in names if LICENSE_FILE.fullmatch(name) or parent.name == "LICENSES"]
+        yield from (parent / name for name in names)
+
+
+def license_files(directory):
+    """Returns the license files at the top of a crate, and those of the code that it has copied from elsewhere."""
+    found = [
+        path for path in shipped_files(directory) if LICENSE_FILE.fullmatch(path.name) or path.parent.name == "LICENSES"
+    ]
     own = {path for path in found if path.parent in (directory, directory / "LICENSES")}
     return sorted(own), sorted(set(found) - own)
+
+
+@functools.cache
+def source_notices(directory):
+    """Returns the licenses at the start of a crate's Rust files. Copied code often has its notice only there."""
+    notices = {}
+    for path in sorted(path for path in shipped_files(directory) if path.suffix == ".rs"):
+        with path.open(encoding="utf-8", errors="replace") as file:
+            comments = LEADING_COMMENTS.match(file.read(HEADER_CHARS_MAX))
+        if comments and GRANT.search(comments[0]):
+            notices[comments[0].strip("\n")] = None
+    return list(notices)
 
 
 def zig_directory():

@@ -21,8 +21,8 @@ C_LIBRARIES = {
     "ring": ("BoringSSL", "fiat-crypto authors"),
     "zstd-sys": ("Zstandard", "For Zstandard software"),
 }
-# Panic messages have the paths of their source files.
-CRATE_PATH = re.compile(rb"index\.crates\.io-[0-9a-f]{16}/([\w-]+?)-(\d+\.\d+\.\d+[\w.+-]*)/")
+# Panic messages have the paths of their source files. The second prefix is that of the standard library's crates.
+CRATE_PATH = re.compile(rb"(?:index\.crates\.io-|/cargo/registry/)[0-9a-f]{16}/([\w-]+?)-(\d+\.\d+\.\d+[\w.+-]*)/")
 
 
 @functools.cache
@@ -52,7 +52,8 @@ def check_documents(name, directory):
     crates = cargo_tree(re.sub(others, "", arguments))
     published = {title for title, one in components.items() if one.get("purl", "").startswith("pkg:cargo")}
     assert crates - components.keys() == set()
-    assert published - cargo_tree(arguments) == set()
+    (standard,) = [one["dependsOn"] for one in bill["dependencies"] if one["ref"].startswith("Rust standard library")]
+    assert published - cargo_tree(arguments) <= set(standard)
     assert (components.keys() | cargo_tree(arguments)) - set(re.findall(r"(?m)^For (.+)", notices)) == set()
 
     libraries = [("Rust standard library", "The Rust Project Developers")]

@@ -34,6 +34,8 @@ def test_release_names_all_its_parts(machine, tmp_path):
     # The crate `cel` has no license file, RocksDB has copied xxHash, and Parquet has a NOTICE file.
     for holder in ("Tokio Contributors", "Clark McCauley", "Yann Collet", "Apache Arrow", "The Inter Project Authors"):
         assert holder in notices
+    # The queue of `futures-channel` has its license only in its source file.
+    assert "Dmitry Vyukov" in notices
     assert "GNU GENERAL PUBLIC LICENSE" not in notices
 
 
