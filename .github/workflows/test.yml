@@ -48,6 +48,8 @@ jobs:
       image: rust:1-bookworm
       options: --privileged --init --shm-size 2g --sysctl net.ipv6.conf.lo.disable_ipv6=0
       volumes:
+        # The containers of the tests need a temporary directory that is not itself an overlay.
+        - /tmp
         - /usr/local/lib/android:/unused/android
         - /usr/share/dotnet:/unused/dotnet
         - /usr/local/.ghcup:/unused/haskell
@@ -71,9 +73,14 @@ jobs:
       - uses: actions/setup-node@v5
         with:
           node-version: 26
-      - uses: actions/setup-python@v6
+      - uses: mamba-org/setup-micromamba@v2
         with:
-          python-version-file: .python-version
+          init-shell: none
+      # The builds of actions/setup-python run only on Ubuntu.
+      - name: Install Python
+        run: |
+          micromamba create -q -y -p /opt/python --override-channels -c conda-forge "python=$(cat .python-version)"
+          ln -s /opt/python/bin/python3 /usr/local/bin/python3
       - uses: actions/setup-java@v5
         with:
           distribution: temurin
@@ -82,10 +89,6 @@ jobs:
         with:
           go-version: stable
           cache: false
-      - uses: mamba-org/setup-micromamba@v2
-        if: matrix.target != 'test-ci'
-        with:
-          init-shell: none
       - uses: actions/cache/restore@v5
         id: cache
         with:
