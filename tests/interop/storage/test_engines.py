@@ -25,6 +25,19 @@ def test_directory_of_another_engine_is_rejected(tmp_path):
         assert done.returncode != 0 and f'set storage.engine = "{own}"' in done.stderr
 
 
+def test_check_refuses_the_engine_settings_that_the_start_refuses(tmp_path):
+    # A build without RocksDB refuses the engine, and one with it refuses the size.
+    settings = [f"data_dir={tmp_path}", "storage.engine=rocksdb", "storage.segment_bytes=8MiB"]
+    done = run_cli("config", "check", *(f"--set={setting}" for setting in settings))
+    assert done.returncode != 0 and 'the engine "rocksdb"' in done.stderr
+
+
+@pytest.mark.parametrize("setting", ["storage.engine=journal", "data_dir=data"])
+def test_development_server_refuses_options_that_promise_durable_data(setting):
+    done = run_cli("dev", "--free-ports", "--set", setting)
+    assert done.returncode != 0 and "keeps its data in memory" in done.stderr
+
+
 def test_memory_engine_stays_within_the_budget(tmp_path, monkeypatch):
     monkeypatch.setenv("INTEROP_ENGINE", "memory")
     with contextlib.closing(Server(tmp_path, more='[memory]\nbudget = "64MiB"\n')) as server:

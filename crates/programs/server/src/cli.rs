@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 use crate::startup;
 use config::{self, ConfigError, ConfigSources, LoadedConfig, ProtocolSection, ValidatedConfig};
 use node::os::{VERSION_TEXT, logging};
-use node::registry::protocols;
+use node::registry::{engines, protocols};
 
 /// One message broker for MQTT, Kafka, NATS, AMQP and RocketMQ.
 #[derive(Debug, Parser)]
@@ -210,6 +210,7 @@ fn start_server(
 
 fn check_config(args: ConfigArgs, sections: &[ProtocolSection]) -> Result<(), String> {
     let (loaded, _) = args.load(sections).map_err(one_line)?;
+    engines::check_settings(&loaded.config.storage)?;
     for warning in &loaded.warnings {
         print_error(warning);
     }

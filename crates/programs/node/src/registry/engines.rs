@@ -105,8 +105,25 @@ fn check_same_engine(data_dir: &Path, engine: EngineKind) -> Result<(), String> 
     ))
 }
 
-#[cfg(feature = "rocksdb")]
-fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
+/// Checks that this build has the configured engine, and that the engine supports the settings.
+///
+/// # Errors
+///
+/// Returns one line with the reason and the remedy.
+pub fn check_settings(config: &StorageConfig) -> Result<(), String> {
+    match config.engine {
+        EngineKind::RocksDb => rocksdb_options(config).map(drop),
+        EngineKind::Journal | EngineKind::Memory => Ok(()),
+    }
+}
+
+fn rocksdb_options(config: &StorageConfig) -> Result<Options, String> {
+    if !cfg!(feature = "rocksdb") {
+        return Err("this build does not have the engine \"rocksdb\"; install the archive, the \
+                    Debian package or the image, or build with `--features rocksdb`"
+            .to_owned());
+    }
+
     // Only these settings apply. Any other would be ignored, so it must have its default value.
     let configured = options(config);
     let defaults = Options::default();
@@ -125,6 +142,12 @@ fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::E
                     sync_interval; remove the other settings from [storage]"
             .to_owned());
     }
+    Ok(supported)
+}
+
+#[cfg(feature = "rocksdb")]
+fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
+    let supported = rocksdb_options(config)?;
 
     // This creates the directory with the same permissions as for the journal.
     RealFs::open(data_dir).map_err(|error| {
@@ -137,10 +160,8 @@ fn rocksdb(data_dir: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::E
 }
 
 #[cfg(not(feature = "rocksdb"))]
-fn rocksdb(_: &Path, _: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
-    Err("this build does not have the engine \"rocksdb\"; install the archive, the Debian \
-         package or the image, or build with `--features rocksdb`"
-        .to_owned())
+fn rocksdb(_: &Path, config: &StorageConfig) -> Result<Arc<dyn storage::Engine>, String> {
+    Err(rocksdb_options(config).expect_err("this build does not have RocksDB"))
 }
 
 fn journal(

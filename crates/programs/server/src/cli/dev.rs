@@ -98,6 +98,13 @@ pub(super) fn run(
     sections: &[ProtocolSection],
     began: Instant,
 ) -> Result<(), String> {
+    // A file can be that of a real server, but an option would seem to take effect.
+    let keys = args.set.iter().filter_map(|setting| setting.split('=').next());
+    if let Some(key) = keys.map(str::trim).find(|key| ["storage.engine", "data_dir"].contains(key))
+    {
+        return Err(format!("`dev` keeps its data in memory; remove --set {key} or use `start`"));
+    }
+
     let parent = parent_id();
     let sources = args.sources();
     let (loaded, checked) = load(&sources, sections).map_err(one_line)?;
