@@ -5,9 +5,13 @@ They keep the defaults of their libraries, apart from logins and timeouts, and t
 
 import asyncio
 import contextlib
+import json
 import queue
+import subprocess
+import sys
 import threading
 import time
+from pathlib import Path
 
 import confluent_kafka
 import nats
@@ -186,15 +190,15 @@ class RocketMq(Application):
         with rocketmq.RemotingClient((address, 9876), **login) as admin:
             admin.create_topic(self.name, 1)
             admin.create_group(self.name)
-        with (
-            rocketmq.producer((address, 8081), self.name, **login) as producer,
-            rocketmq.simple_consumer((address, 8081), self.name, self.name, **login) as consumer,
-        ):
+
+        program = Path(__file__).with_name("rocketmq_application.py")
+        command = [sys.executable, program, address, self.name, json.dumps(login)]
+        with subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
             for number in self.numbers():
-                producer.send(rocketmq.message(self.name, number))
-                for message in consumer.receive(32, 15) or ():
-                    self.received.add(int(message.body))
-                    consumer.ack(message)
+                process.stdin.write(number + b"\n")
+                answer = process.stdout.readline()
+                assert answer, "the client has failed, and has printed its error"
+                self.received.update(json.loads(answer))
                 time.sleep(INTERVAL)
 
 
