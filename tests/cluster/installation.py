@@ -5,6 +5,7 @@ import re
 import shutil
 import struct
 import subprocess
+import time
 
 import pytest
 
@@ -17,6 +18,8 @@ from harness.waiting import let_time_pass, wait_until
 
 # A busy machine must not cause a failover, which would end some alarms.
 PATIENT = {"heartbeat_interval": "50ms", "election_timeout": "3s"}
+# For this time after a leader change, an alarm whose cause ends stays listed as unconfirmed.
+LEADER_CHANGE_SECONDS = 10
 SMALL_SEGMENTS = {"storage.segment_bytes": "1MiB"}
 
 
@@ -48,6 +51,7 @@ class Installation(contextlib.ExitStack):
         if self.is_cluster:
             self.cluster.initialize(self.nodes[0])
         leader = self.settle()
+        self.elected_at = time.monotonic()
 
         # The commands of a test go to a follower, which has to pass them on.
         self.front = (self.cluster.others(leader) or [leader])[0]
@@ -104,6 +108,12 @@ class Installation(contextlib.ExitStack):
             return self.cluster.settle()
         wait_until(self.nodes[0].is_ready, "the server is ready", SETTLE_TIMEOUT, interval=0.05)
         return self.nodes[0]
+
+    def let_first_election_age(self):
+        """Waits until a repair clears an alarm at once."""
+        if self.is_cluster:
+            remaining = self.elected_at + LEADER_CHANGE_SECONDS + 1 - time.monotonic()
+            let_time_pass(max(remaining, 0), "the nodes trust their samples again")
 
     def restart(self, *nodes):
         """Restarts some nodes, or else all, one at a time. Returns the leader."""

@@ -44,4 +44,4 @@ def test_device_history_survives_failover(tmp_path, home):
             for name in ("kept", "billing"):
                 wait_until(lambda name=name: page(admin, name).get("connections"), f"{name} is online")
                 assert reasons(admin, name) == ["accepted"]
-            assert page(admin, "kept")["published"] == 1
+            wait_until(lambda: page(admin, "kept")["published"] == 1, "the node of the device has reported its count")

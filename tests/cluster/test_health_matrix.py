@@ -368,6 +368,7 @@ def test_health_and_alarm_name_the_cause_until_the_repair(tmp_path, one, size):
             others = {("storage_poisoned", "disk_failed", "node")} if one.kind == "replica" else set()
             wait_until(lambda: causes() - others == {expected}, "no alarm names another cause", 20, interval=0.1)
             assert health is None or health()["cause"]["type"] == one.cause
+            installation.let_first_election_age()
 
         wait_until(lambda: not alarms(), "the alarm has cleared", 90, interval=0.1)
         wait_until(lambda: health is None or health() == {"state": "healthy"}, "the object is healthy")

@@ -4,7 +4,6 @@ import contextlib
 import os
 import random
 import re
-import shlex
 import shutil
 
 import pytest
@@ -28,6 +27,8 @@ dedicated_file_min_bytes = "512KiB"
 NO_SCAN = "scan_bytes_per_second = 0\n"
 PATIENT = {"heartbeat_interval": "200ms", "election_timeout": "1s"}
 COUNT = 150
+# The patterns of the files. A flush either adopts a segment as a data file, or copies its records.
+WAL, DATA_FILE = ("*.seg",), ("*.wal", "*.log")
 
 
 @pytest.fixture
@@ -74,11 +75,15 @@ def assert_readable(node, count, lost=()):
     assert values == expected
 
 
-def flip(node, pattern, number, bits=b"\x01"):
+def files(node, patterns):
+    return [path for pattern in patterns for path in node.data.rglob(pattern)]
+
+
+def flip(node, patterns, number, bits=b"\x01"):
     """Flips bits of a record in the file that has it. Returns the path."""
 
     def attempt():
-        for path in sorted(node.data.rglob(pattern), reverse=True):
+        for path in sorted(files(node, patterns), reverse=True):
             with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
                 position = file.read().find(b"<%04d>" % number)
                 if position >= 0:
@@ -86,13 +91,13 @@ def flip(node, pattern, number, bits=b"\x01"):
                     return path
         return None
 
-    return wait_until(attempt, f"{node} has record {number} in a file {pattern}", SETTLE_TIMEOUT, interval=0.2)
+    return wait_until(attempt, f"{node} has record {number} in a file {patterns}", SETTLE_TIMEOUT, interval=0.2)
 
 
-def has_record(node, number, pattern="*.seg"):
+def has_record(node, number, patterns=WAL):
     """Returns whether a node has an intact copy of a record, by default in its WAL."""
     with contextlib.suppress(FileNotFoundError):
-        return any(value(number) in path.read_bytes() for path in node.data.rglob(pattern))
+        return any(value(number) in path.read_bytes() for path in files(node, patterns))
     return False
 
 
@@ -108,7 +113,7 @@ def await_repair(node, path):
 def test_scan_repairs_a_flipped_bit_on_every_node(found):
     cluster = found()
     produce(cluster.settle(), range(COUNT))
-    places = [("*.log", 10), ("*.log", 70), ("*.seg", COUNT - 1)]
+    places = [(DATA_FILE, 10), (DATA_FILE, 70), (WAL, COUNT - 1)]
     paths = [flip(node, *place) for node, place in zip(cluster.nodes, places)]
     for node, path in zip(cluster.nodes, paths):
         await_repair(node, path)
@@ -126,7 +131,7 @@ def test_stopped_cluster_with_a_flipped_bit_in_every_wal_starts(found):
         wait_until(lambda node=node: has_record(node, 9), f"{node} has all records")
     for node in cluster.nodes:
         node.kill()
-    paths = [flip(node, "*.seg", number) for number, node in enumerate(cluster.nodes)]
+    paths = [flip(node, WAL, number) for number, node in enumerate(cluster.nodes)]
     for node in cluster.nodes:
         node.start()
     assert_readable(cluster.settle(), 10)
@@ -138,7 +143,7 @@ def test_damaged_leader_copies_its_data_to_a_new_disk(found):
     cluster = found(NO_SCAN)
     leader = cluster.settle()
     produce(leader, range(COUNT))
-    flip(leader, "*.log", 10)
+    flip(leader, DATA_FILE, 10)
     follower = cluster.others(leader)[0]
     follower.kill()
     follower.wipe()
@@ -153,8 +158,8 @@ def test_follower_gets_a_snapshot_instead_of_a_damaged_entry(found):
     follower = cluster.others(leader)[0]
     follower.kill()
     produce(leader, range(COUNT))
-    flip(leader, "*.log", 10)
-    flip(leader, "*.seg", 10)
+    flip(leader, DATA_FILE, 10)
+    flip(leader, WAL, 10)
     # The entry must not be in memory.
     produce(leader, range(COUNT, 3 * COUNT))
     # The leader reads the entries for its next attempt before it pauses, so it can still have an intact copy.
@@ -172,7 +177,7 @@ def test_damaged_leader_is_repaired_by_a_follower_that_needs_a_snapshot(found):
     produce(leader, range(COUNT))
     lagging.stop()
     produce(leader, range(COUNT, 2 * COUNT))
-    paths = [flip(node, "*.log", 10) for node in (leader, other)]
+    paths = [flip(node, DATA_FILE, 10) for node in (leader, other)]
     wait_until(lambda: {leader.name, other.name} <= faults(leader).keys(), "the damage is found", 60, interval=0.2)
     lagging.start()
     await_repair(leader, paths[0])
@@ -181,25 +186,25 @@ def test_damaged_leader_is_repaired_by_a_follower_that_needs_a_snapshot(found):
 
 
 @pytest.mark.parametrize(
-    ("count", "data_shards", "pattern", "number"), [(1, 1, "*.seg", COUNT - 1), (3, 2, "*.log", 10)]
+    ("count", "data_shards", "patterns", "number"), [(1, 1, WAL, COUNT - 1), (3, 2, DATA_FILE, 10)]
 )
-def test_command_in_the_fault_gives_up_what_no_replica_can_read(found, tmp_path, count, data_shards, pattern, number):
+def test_purge_gives_up_what_no_replica_can_read(found, tmp_path, count, data_shards, patterns, number):
     cluster = found(data_shards=data_shards, count=count)
     leader = cluster.settle()
     produce(leader, range(COUNT))
     for node in cluster.nodes:
-        flip(node, pattern, number)
-    advice = r"offsets (\d+) to (\d+) of stream orders partition 0;.*?`robust-ctl (.*?)`"
+        flip(node, patterns, number)
+    advice = r"offsets (\d+) to (\d+) of stream orders partition 0;.*? by purging the lost records"
     named = wait_until(lambda: re.search(advice, str(faults(leader))), "the fault names the records", 60, interval=0.2)
     lost = range(int(named[1]), int(named[2]) + 1)
     assert number in lost and len(lost) < 5
     ctl = Ctl(tmp_path, leader)
     ctl.run("setup", "--password-stdin", text=ADMIN_PASSWORD + "\n")
     with remedy(cluster, "RobustReplicaFault", seconds=90):
-        ctl.run(*shlex.split(named[3]), "-y")
+        ctl.run("stream", "purge", "orders", "--lost", "-y")
     produce(cluster.settle(), range(COUNT, 2 * COUNT))
     # Only a flush creates this file, and a new replica votes only after a snapshot.
-    wait_until(lambda: has_record(leader, COUNT + 10, "*.log"), "flushes continue", SETTLE_TIMEOUT, interval=0.2)
+    wait_until(lambda: has_record(leader, COUNT + 10, DATA_FILE), "flushes continue", SETTLE_TIMEOUT, interval=0.2)
     cluster.add().start()
     assert_readable(cluster.settle(), 2 * COUNT, lost)
 
@@ -222,13 +227,13 @@ def test_replica_that_cannot_open_is_copied_again(found):
     follower = cluster.others(leader)[0]
     wait_until(lambda: has_record(follower, 4), f"{follower} has all records")
     follower.stop()
-    flip(follower, "*.seg", 1, b"\xff\xff")
+    flip(follower, WAL, 1, b"\xff\xff")
     follower.start()
     wait_until(lambda: "the replica is damaged" in follower.log(), "the damage is found", SETTLE_TIMEOUT)
 
     def is_copied():
         # The leader can have flushed the record before it sends its files.
-        return any(has_record(follower, 1, pattern) for pattern in ("*.seg", "*.pack", "*.log"))
+        return has_record(follower, 1, (*WAL, *DATA_FILE, "*.pack"))
 
     wait_until(is_copied, "the replica is copied", SETTLE_TIMEOUT, interval=0.2)
     cluster.settle()
@@ -464,7 +469,7 @@ def test_backup_of_a_damaged_file_fails_and_starts_its_repair(found, tmp_path):
     ctl.run("setup", "--password-stdin", text=f"{ADMIN_PASSWORD}\n")
     produce(cluster.settle(), range(COUNT))
     leader = cluster.settle()
-    path = flip(leader, "*.log", 10)
+    path = flip(leader, DATA_FILE, 10)
     assert f"has a damaged file: {path.name}" in ctl.run("backup", "create", code=1)
     await_repair(leader, path)
     ctl.run("backup", "verify", ctl.json("backup", "create")["backup"])

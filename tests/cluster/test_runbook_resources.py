@@ -125,6 +125,7 @@ def test_offline_session_stops_losing_messages(installation, action):
     wait_until(is_nearly_full, "the disk stays nearly full", 40, interval=1)
     with remedy(installation, "RobustRecordsLost", ADMIN) as entry:
         assert "session abandoned has lost" in entry.run("robust-ctl lag -o wide")
+        installation.let_first_election_age()
         if action == "delete":
             (session,) = installation.api.all("sessions")
             entry.run("robust-ctl session delete", session["id"])

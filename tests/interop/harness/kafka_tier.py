@@ -47,7 +47,8 @@ def check_offsets_and_sizes(server, partitions, replicas):
         assert offsets() == [{0}, {0}, {-1}, {0}]
         topic.append(10)
         wait_until(lambda: offsets() == [{0}, {10}, {9}, {10}], "the records are evicted", 30, 0.2)
-        assert local_records() == [0] * partitions * replicas
+        # Each replica evicts its own copy, and reports its own size.
+        wait_until(lambda: local_records() == [0] * partitions * replicas, "all replicas have evicted them", 30, 0.2)
 
         assert Api(server).request("PATCH", "streams/events", {"local_max_age_ms": 3_600_000})[0] == 200
         topic.append(5)
