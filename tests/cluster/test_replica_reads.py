@@ -44,6 +44,8 @@ def fill(node, topic):
 @contextlib.contextmanager
 def consumer_in(zone, bootstrap, topic, offset=confluent_kafka.OFFSET_BEGINNING, partitions=PARTITIONS):
     options = {"client.rack": zone, "group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "earliest"}
+    # Only the client knows why it does not fetch. pytest shows this log after a failure.
+    options |= {"debug": "broker,topic,metadata,fetch", "log_level": 7}
     with contextlib.closing(confluent_kafka.Consumer(settings(bootstrap, options))) as consumer:
         consumer.assign([confluent_kafka.TopicPartition(topic, number, offset) for number in range(partitions)])
         yield consumer
