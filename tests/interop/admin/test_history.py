@@ -2,6 +2,7 @@
 
 import contextlib
 import re
+import statistics
 import time
 
 import pika
@@ -159,15 +160,23 @@ def test_history_of_10000_busy_queues_takes_at_most_20_mb(tmp_path):
                 channel.basic_publish("all", "", b"x")
                 let_time_pass(interval / 2, "each sample sees a new message")
 
+        def usual_resident_bytes():
+            """The messages alone make the memory vary by 7 MB, so one reading says little."""
+            readings = []
+            for _ in range(20):
+                publish(interval)
+                readings.append(server.anonymous_bytes())
+            return statistics.median(readings)
+
         def covered_seconds():
             times = Api(server).get("queues/orders.region-9999/history")["times_ms"]
             return (times[-1] - times[0]) / 1000
 
         publish(2)
-        resident, accounted = server.rss_bytes(), history_bytes(server)
+        resident, accounted = usual_resident_bytes(), history_bytes(server)
         publish(370 * interval)
         # The part that existed before the first reading counts with its accounted size.
-        resident = server.rss_bytes() - resident + accounted
+        resident = usual_resident_bytes() - resident + accounted
         accounted = history_bytes(server)
         print(f"history of {queues} queues: {accounted / 1e6:.1f} MB accounted, {resident / 1e6:.1f} MB resident")
         assert covered_seconds() > 340 * interval
