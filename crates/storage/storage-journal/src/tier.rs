@@ -34,6 +34,8 @@ use crate::objects::{ObjectError, ObjectStore};
 
 /// The time for which a failed read counts as a fault, unless a later read succeeds.
 const READ_FAULT_DURATION: Duration = Duration::from_secs(300);
+/// The time in which a replica that has returned gets the current rows, in retry intervals.
+const CATCH_UP_RETRY_INTERVALS: u32 = 10;
 /// The percentage of the disk that a refill leaves free below [`TierOptions::max_disk_percent`].
 const REFILL_MARGIN_PERCENT: u64 = 10;
 
@@ -160,7 +162,9 @@ impl ObjectTier {
 
     /// Returns the failure that an operator must know about, if there is one.
     pub fn fault(&self) -> Option<String> {
-        let loss = self.lost().first().map(|(count, lost)| match count {
+        let delay = self.options.retry_interval * CATCH_UP_RETRY_INTERVALS;
+        let certain = self.lost().first().filter(|(_, lost)| lost.is_certain(delay));
+        let loss = certain.map(|(count, lost)| match count {
             1 => lost.error.to_string(),
             _ => format!("{count} objects are missing or unreadable; {}", lost.error),
         });

@@ -26,9 +26,18 @@ pub(crate) struct LostObject {
     records: Vec<(LogId, Range<Offset>)>,
     /// The time of the last attempt to read or to replace it.
     examined: Option<Instant>,
+    /// The time of the test that has found the loss, unless a read has failed too.
+    only_tested: Option<Instant>,
 }
 
 impl LostObject {
+    /// Returns `true` if a read has failed, or if a row still names the object `delay` after its test.
+    ///
+    /// A replica that returns after a long absence tests objects that the leader has deleted meanwhile.
+    pub(crate) fn is_certain(&self, delay: Duration) -> bool {
+        self.only_tested.is_none_or(|at| at.elapsed() >= delay)
+    }
+
     fn has_wrong_key(&self) -> bool {
         matches!(self.error, ObjectError::WrongKey { .. })
     }
@@ -60,14 +69,26 @@ pub(crate) struct LostObjects(Arc<Mutex<Objects>>);
 impl LostObjects {
     /// Records the result of a request for an object. An outage says nothing about the object.
     pub(crate) fn note(&self, id: u64, error: Option<&ObjectError>) {
+        self.note_result(id, error, None);
+    }
+
+    /// Like [`Self::note`]. `tested` is the current time if the request was only a test.
+    fn note_result(&self, id: u64, error: Option<&ObjectError>, tested: Option<Instant>) {
         let mut objects = lock(&self.0);
         match error {
             Some(error) if error.is_permanent() => {
-                if objects.lost.is_empty() {
+                if tested.is_none() && objects.lost.values().all(|lost| lost.only_tested.is_some())
+                {
                     tracing::error!("the object tier is damaged: {error}");
                 }
-                let new = LostObject { error: error.clone(), records: Vec::new(), examined: None };
-                let lost = objects.lost.entry(id).or_insert(new);
+
+                let lost = objects.lost.entry(id).or_insert_with(|| LostObject {
+                    error: error.clone(),
+                    records: Vec::new(),
+                    examined: None,
+                    only_tested: tested,
+                });
+                lost.only_tested = tested.and(lost.only_tested);
                 if !lost.has_wrong_key() {
                     lost.error = error.clone();
                 }
@@ -197,7 +218,7 @@ impl LostObjects {
 
             let tracker = self.clone();
             let done = move |result: Result<Bytes, ObjectError>| {
-                tracker.note(id, result.as_ref().err());
+                tracker.note_result(id, result.as_ref().err(), Some(Instant::now()));
                 lock(&tracker.0).testing.retain(|other| *other != id);
                 on_tested();
             };
@@ -212,5 +233,25 @@ impl LostObjects {
             Some((_, true)) => ObjectTest::Readable,
             Some((_, false)) => ObjectTest::Unreachable,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loss_that_only_a_test_has_found_is_certain_after_a_delay_or_a_failed_read() {
+        const DELAY: Duration = Duration::from_secs(3_600);
+        let objects = LostObjects::default();
+        let error = ObjectError::NotFound("1.pack".to_owned());
+        let is_certain = |delay| objects.first().expect("the object is lost").1.is_certain(delay);
+
+        objects.note_result(1, Some(&error), Some(Instant::now()));
+        assert!(objects.contains(1) && !is_certain(DELAY) && is_certain(Duration::ZERO));
+
+        objects.note(1, Some(&error));
+        objects.note_result(1, Some(&error), Some(Instant::now()));
+        assert!(is_certain(DELAY));
     }
 }
