@@ -53,7 +53,7 @@ STEPS_clients := lint-full upgrade-test portable interop-auth interop-jvm intero
 STEPS_clusters := interop-cluster interop-shards interop-zones interop-bucket simulate
 STEPS_performance := build interop-release console-fleet bench-instructions bench-workers bench-short
 STEPS_compatibility := nats-differential natsgo kgo kafka-java serializers rabbitmq
-STEPS_resilience := crash-test power-test cluster-test
+STEPS_resilience := crash-test power-test cluster-test soak-short
 STEPS_features := rocksdb embeddings fuzz
 STEPS_packages := site packages kubernetes edge macos
 FULL_STEPS := $(foreach group,$(FULL_GROUPS),$(STEPS_$(group)))
@@ -281,6 +281,9 @@ soak-volume: build python-clients ## resilience: turn over full disks and a buck
 	@scripts/install-peers.sh seaweedfs
 	$(PYTEST) -q tests/soak
 	$(WITH_RELEASE_BUILD) unshare --mount $(CACHE)/venv/bin/python tests/soak/volume.py --minutes $(SOAK_MINUTES)
+
+soak-short:
+	$(MAKE) soak-volume SOAK_MINUTES=4
 
 simulate: toolchain ## resilience: simulate a cluster under faults for each of the SEEDS (0..1000)
 	cargo run -q --profile simulation --locked -p simulation -- $(SEEDS)

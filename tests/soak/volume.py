@@ -14,6 +14,7 @@ import statistics
 import sys
 import tempfile
 import threading
+import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -29,7 +30,7 @@ from harness.kafka import bootstrap  # noqa: E402
 from harness.waiting import wait_until  # noqa: E402
 from volume_deployment import VolumeDeployment  # noqa: E402
 from volume_streams import PARTITIONS, Reader, Stream  # noqa: E402
-from volume_verdict import TURNOVER_MIN, VolumeSampler, expect, megabytes  # noqa: E402
+from volume_verdict import TURNOVER_MIN, UNSCALED_BYTES, VolumeSampler, expect, megabytes  # noqa: E402
 
 # The disks of a shorter run would be too small for the reserves of a node.
 MINUTES_MIN = 4
@@ -42,7 +43,11 @@ FIRST_RETAINED_SHARE = 0.5
 # The share of the retained records that an audit under load reads. The rest lets the producer continue meanwhile.
 AUDITED_SHARE = 0.8
 # These limits are in seconds, and do not shrink with the run.
-FAILOVER_TIMEOUT, STOP_TIMEOUT, RECOVERY_TIMEOUT = 60, 60, 120
+FAILOVER_TIMEOUT, STOP_TIMEOUT, RECOVERY_TIMEOUT, DELETION_TIMEOUT = 60, 60, 120, 360
+# A new disk has its usual number of files only when retention has replaced the copied records.
+REFILL_SECONDS = 20
+# The recovery images and the server's own streams stay in the bucket.
+REMAINING_BYTES_MAX = 2_000_000
 
 
 class Run:
@@ -133,7 +138,7 @@ class Run:
         points = [point for node in self.cluster.nodes for point in self.sampler.since(f"{node} disk_usage", start)]
         usage = statistics.mean(usage for _, usage in points)
         before = stream.retained_bytes
-        stream.retain(before + (DISK_USAGE - usage) * self.disk_bytes)
+        stream.retain(before + (DISK_USAGE - usage) * self.disk_bytes - UNSCALED_BYTES)
         self.say(f"{megabytes(before)} fill {usage:.0%} of a disk, so the limit is {megabytes(stream.retained_bytes)}")
 
     def audit(self, node, starts):
@@ -237,6 +242,26 @@ class Run:
             measured += f"checked {sum(reader.positions):,}; the slowest write took {stream.longest_latency:.1f} s"
             self.failures += expect(reader.positions == stream.acknowledged_ends, measured, "all, and no others")
 
+    def check_deletion(self):
+        """Deletes both streams. Any object that a fault has left behind then remains in the bucket."""
+        for reader in self.readers:
+            reader.is_stopped = True
+        for task in self.tasks:
+            task.result()
+        for stream in self.rates:
+            stream.delete()
+
+        def remaining():
+            return sum(self.deployment.s3.sizes(self.deployment.prefix).values())
+
+        began = self.sampler.elapsed()
+        while (size := remaining()) > REMAINING_BYTES_MAX and self.sampler.elapsed() < began + DELETION_TIMEOUT:
+            time.sleep(2)
+        measured = (
+            f"{self.sampler.elapsed() - began:.0f} s after the streams were deleted, the bucket had {size:,} bytes"
+        )
+        self.failures += expect(size <= REMAINING_BYTES_MAX, measured, f"at most {REMAINING_BYTES_MAX:,}")
+
     def run(self):
         sampler = self.sampler
         with contextlib.ExitStack() as producers:
@@ -246,7 +271,7 @@ class Run:
             self.inject_faults()
 
             # Recoveries do not shrink with the run. They can delay the second half, but never shorten it.
-            second_half = max(sampler.elapsed(), self.seconds(30))
+            second_half = max(sampler.elapsed() + REFILL_SECONDS, self.seconds(30))
             for minutes in range(0, 31, 5):
                 self.watch_until(second_half + self.seconds(minutes))
                 self.report_progress()
@@ -262,6 +287,7 @@ class Run:
         self.check_ends()
         for stream in self.rates:
             self.failures += volume_verdict.check_turnover(stream, stream.offsets())
+        self.check_deletion()
 
     def report_progress(self):
         def each_node(name, display):

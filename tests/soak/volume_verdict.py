@@ -21,6 +21,8 @@ STAGED_SHARE_MIN = 0.75
 FOLLOWER_SHARE_MIN = 0.5
 # The permitted distance from `DISK_USAGE` of the median usage, and of each sample in the second half.
 MEDIAN_USAGE_TOLERANCE, USAGE_TOLERANCE = 0.05, 0.1
+# A node that has received a snapshot uses about this much more of its disk, which matters only in a short run.
+UNSCALED_BYTES = 6 * MEGABYTE
 # The run ends before the disk images and the store take more of the machine's disk.
 MACHINE_BYTES_MAX = 24_000 * MEGABYTE
 # Buffers, indexes and files come and go in larger units than under the small messages of soak.py.
@@ -126,12 +128,13 @@ def check_disks(sampler, scale, first_fault, second_half):
         points = sampler.series[f"{node} disk_usage"]
         median = statistics.median(verdict.values_since(points, first_fault))
         late = verdict.values_since(points, second_half)
-        is_met = abs(median - DISK_USAGE) <= MEDIAN_USAGE_TOLERANCE
+        tolerance = MEDIAN_USAGE_TOLERANCE + UNSCALED_BYTES / size
+        is_met = abs(median - DISK_USAGE) <= tolerance
         is_met &= all(abs(usage - DISK_USAGE) <= USAGE_TOLERANCE for usage in late)
         measured = (
             f"the disk of {node} was {median:.0%} full, and {min(late):.0%} to {max(late):.0%} in the second half"
         )
-        target = f"{DISK_USAGE:.0%} ± {MEDIAN_USAGE_TOLERANCE:.0%}, and ± {USAGE_TOLERANCE:.0%}"
+        target = f"{DISK_USAGE:.0%} ± {tolerance:.0%}, and ± {USAGE_TOLERANCE:.0%}"
         failures += expect(is_met, measured, target)
 
     # The producers repeat such a write, so only the nodes show it.
