@@ -52,7 +52,8 @@ SECTION = "MQTT at scale"
 
 ABOUT = """\
 Written by `bench/protocols/mqtt.py`. Payloads are 64 bytes. Values are the median of all rounds (lowest to highest).
-The figures of commits up to 88b54f1 come from a build with PGO."""
+The figures of commits up to 88b54f1 come from a build with PGO. [Memory per object](#memory-per-object) has newer
+figures for retained messages and offline sessions."""
 
 # The title and the maximum bytes per connection for each kind of idle connection.
 IDLE = {
