@@ -71,7 +71,7 @@ def test_loss_of_a_group_is_counted_through_restarts_and_acknowledged(installati
     wait_until(lambda: lost() == 30, "the loss is counted")
     commit(installation, 130)
     installation.restart()
-    wait_until(lambda: lost() == 30, "the first check of the new leader has read the count")
+    assert lost() == 30
 
     def alarms():
         return [one for one in installation.api.all("alarms?raised=true") if one["kind"] == "records_lost"]

@@ -19,13 +19,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use model::budget::slot_bytes;
-use storage::LogId;
+use storage::{Engine, LogId};
 
 use self::holders::ArrivalTimes;
 use self::losses::Losses;
 use self::positions::PositionStates;
 use super::backlogs::ConsumerKey;
 use crate::broker::TenantBroker;
+use crate::broker::state::TenantState;
 use crate::risk::Risk;
 use crate::sharding::shards::reader_message::LostRecords;
 
@@ -123,12 +124,21 @@ struct CheckState {
 }
 
 /// The health of a tenant's readers. Its locks precede the broker's, in the order of the fields.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ReaderHealth {
     check: Mutex<CheckState>,
     losses: Mutex<Losses>,
     /// The readers that are at risk or have lost messages.
     statuses: Mutex<HashMap<ConsumerKey, ReaderStatus>>,
+}
+
+impl ReaderHealth {
+    /// Reads the stored losses, so that a new leader reports them before its first check.
+    pub(crate) fn restore(engine: &dyn Engine, state: &TenantState) -> Self {
+        let losses = Losses::restore(engine, state);
+        let statuses = Mutex::new(losses.statuses());
+        Self { check: Mutex::default(), losses: Mutex::new(losses), statuses }
+    }
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -142,7 +152,6 @@ impl TenantBroker {
             return;
         }
         let check = &mut *lock(&self.readers.check);
-        self.load_losses();
 
         let mut seen = Observations::default();
         self.observe_positions(&mut check.positions, &mut seen, unix_ms);

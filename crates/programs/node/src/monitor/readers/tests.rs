@@ -67,6 +67,7 @@ fn reader_of_each_kind_is_warned_before_a_loss_and_keeps_its_count_through_a_cra
         assert_eq!(fixture.causes_after(3 * HOUR), [lost(5)], "{kind:?}");
 
         fixture = fixture.crash_and_restart();
+        assert_eq!(fixture.health(&key).lost_records, 5, "{kind:?} before the first check");
         assert_eq!(fixture.causes_after(HOUR), [lost(5)], "{kind:?}");
         assert_eq!(fixture.health(&key).health.state, HealthState::Degraded);
 

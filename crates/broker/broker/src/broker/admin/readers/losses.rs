@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
-use storage::{LogId, Op, WriteMode};
+use storage::{Engine, LogId, Op, WriteMode};
 
 use super::{PAGE_ITEMS, ReaderStatus, lock};
 use crate::broker::TenantBroker;
@@ -56,7 +56,8 @@ pub(super) struct Losses {
     changed: HashSet<ConsumerKey>,
     /// The Unix time in milliseconds since which a reader with a row has not been found.
     missing_since_ms: HashMap<ConsumerKey, i64>,
-    is_loaded: bool,
+    /// The keys of stored rows that belong to no reader. The next write removes them.
+    obsolete: Vec<Bytes>,
     /// The Unix time of the last write in milliseconds, unless the next one is urgent.
     written_ms: Option<i64>,
     /// A write has failed, so all rows must be written again.
@@ -64,6 +65,27 @@ pub(super) struct Losses {
 }
 
 impl Losses {
+    /// Reads the stored counts. `state` must already have its groups.
+    pub(super) fn restore(engine: &dyn Engine, state: &TenantState) -> Self {
+        let mut kinds: HashSet<&'static str> =
+            state.coordinators.groups().map(|group| group.kind).collect();
+        kinds.extend(ConsumerKey::OWN_KINDS);
+
+        let mut losses = Self::default();
+        for (key, value) in TableScanner::new(engine, table::READER_LOSSES).flatten() {
+            if let Ok((kind, name, partition)) = wire::decode::<RowKey>(&key)
+                && let Some(&kind) = kinds.get(kind.as_str())
+                && let Ok(row) = wire::decode(&value)
+            {
+                losses.rows.insert(ConsumerKey { kind, name, partition }, row);
+            } else {
+                // The last group of its kind was deleted before the row could be removed.
+                losses.obsolete.push(key);
+            }
+        }
+        losses
+    }
+
     /// Returns a row for a change.
     fn edit(&mut self, key: &ConsumerKey) -> &mut LossRow {
         // The first loss of a reader raises an alarm, which must survive a crash.
@@ -200,7 +222,10 @@ impl Losses {
                 None => Op::Remove { table, key: wire::encode(&key) },
             }
         };
-        std::mem::take(&mut self.changed).into_iter().map(op_of).collect()
+        // The removals come first, because a new reader can have the key of an obsolete row.
+        let removals = std::mem::take(&mut self.obsolete).into_iter();
+        let changes = std::mem::take(&mut self.changed).into_iter();
+        removals.map(|key| Op::Remove { table, key }).chain(changes.map(op_of)).collect()
     }
 }
 
@@ -215,33 +240,6 @@ impl TenantState {
 }
 
 impl TenantBroker {
-    /// Reads the stored counts, unless that has been done.
-    pub(super) fn load_losses(&self) {
-        let losses = &mut *lock(&self.readers.losses);
-        if std::mem::replace(&mut losses.is_loaded, true) {
-            return;
-        }
-
-        let mut kinds: HashSet<&'static str> =
-            self.lock().coordinators.groups().map(|group| group.kind).collect();
-        kinds.extend(ConsumerKey::OWN_KINDS);
-
-        let table = table::READER_LOSSES;
-        let mut obsolete = Vec::new();
-        for (key, value) in TableScanner::new(&*self.shared.engine, table).flatten() {
-            if let Ok((kind, name, partition)) = wire::decode::<RowKey>(&key)
-                && let Some(&kind) = kinds.get(kind.as_str())
-                && let Ok(row) = wire::decode(&value)
-            {
-                losses.rows.insert(ConsumerKey { kind, name, partition }, row);
-            } else {
-                // The last group of its kind was deleted before the row could be removed.
-                obsolete.push(Op::Remove { table, key });
-            }
-        }
-        self.submit_losses(losses, obsolete);
-    }
-
     /// Excludes the records that were removed before the recent first and backward commits.
     pub(super) fn apply_group_starts(&self, losses: &mut Losses, unix_ms: i64) {
         let starts = self.lock().group_starts.take();
@@ -309,14 +307,15 @@ impl TenantBroker {
 
     /// Submits the counts that are not stored yet, before a shutdown or a handover.
     pub(crate) fn flush_losses(&self, unix_ms: i64) {
-        let losses = &mut *lock(&self.readers.losses);
-        // Before the first check, a row would replace the stored count instead of continuing it.
-        if losses.is_loaded {
-            self.apply_group_starts(losses, unix_ms);
-            self.count_recent_drops(losses, unix_ms);
-            let ops = losses.take_ops();
-            self.submit_losses(losses, ops);
+        if !self.is_home() {
+            return;
         }
+
+        let losses = &mut *lock(&self.readers.losses);
+        self.apply_group_starts(losses, unix_ms);
+        self.count_recent_drops(losses, unix_ms);
+        let ops = losses.take_ops();
+        self.submit_losses(losses, ops);
     }
 
     fn submit_losses(&self, losses: &Losses, ops: Vec<Op>) {
