@@ -46,6 +46,16 @@ def test_edge_build_names_only_its_parts(machine, tmp_path):
     assert not (tmp_path / "robust-ctl.cdx.json").exists()
 
 
+def test_musl_of_rust_has_the_version_in_the_bill_of_the_edge_build(tmp_path):
+    """The bill takes the version from Zig's copy of musl, but the edge build links Rust's."""
+    target = "--target=x86_64-unknown-linux-musl"
+    write(tmp_path, target, "-pserver", "--no-default-features", "--features=edge")
+    (musl,) = [one for one in check_documents("robust-server", tmp_path).values() if one["name"] == "musl"]
+
+    libraries = subprocess.check_output(["rustc", target, "--print=target-libdir"], text=True).strip()
+    assert f"\0{musl['version']}\0".encode() in Path(libraries, "self-contained/libc.a").read_bytes()
+
+
 def test_native_programs_match_their_bills(tmp_path):
     write(tmp_path)
     for program in PROGRAMS:
