@@ -19,13 +19,13 @@ dist=$CARGO_TARGET_DIR/dist
 features=server/full
 # The toolchain's own linker. Only Zig can link the C++ library that RocksDB needs.
 with_lld="-C linker=rust-lld -C link-self-contained=yes"
-# Unlike other compilers, Zig generates debug information by default, which takes time and is then stripped.
-export CFLAGS="${CFLAGS:-} -g0" CXXFLAGS="${CXXFLAGS:-} -g0"
 [ $# -gt 0 ] || set -- x86_64 aarch64
 
 # build TARGET FEATURES RUSTFLAGS
 build() (
     . scripts/release-flags.sh
+    # Unlike other compilers, Zig generates debug information by default, which takes time and is then stripped.
+    export CFLAGS="${CFLAGS:-} -g0" CXXFLAGS="${CXXFLAGS:-} -g0"
     RUSTFLAGS="$RUSTFLAGS $3" cargo zigbuild --release --locked --target "$1" -p server -p cli --features "$2"
 )
 
