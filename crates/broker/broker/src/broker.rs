@@ -249,14 +249,13 @@ impl TenantBroker {
         state.scheduler.set_bytes_max(options.max_delayed_bytes);
         state.restore(&shared, options.builtins, handover.as_ref(), options.now)?;
         state.finish_recovery(&shared, &options.streams, options.now)?;
-        let readers = admin::readers::ReaderHealth::restore(&*shared.engine, &state);
 
         Ok(Arc::new(Self {
+            readers: admin::readers::ReaderHealth::restore(&*shared.engine, &state),
             shared,
             state: TimedMutex::new(state, options.statistics_clock),
             change_lock: Mutex::default(),
             session_lag: Mutex::default(),
-            readers,
             policies_lock: Mutex::default(),
             tenant_brokers: Mutex::default(),
             policy_owner: std::sync::OnceLock::new(),
