@@ -189,6 +189,7 @@ fn with_waiting_publish(prepare: impl FnOnce(&mut TestBroker)) -> (TestBroker, A
 }
 
 #[test]
+#[cfg_attr(not(feature = "cluster"), ignore = "needs the feature `cluster`")]
 fn only_the_publisher_awaits_its_write_to_a_bucket_stream() {
     let (mut broker, engine) = with_waiting_publish(|_| {});
     let stored = || ShardRequest::AwaitPublishes(PublishStage::Stored);

@@ -251,6 +251,7 @@ fn backlog_of_a_share_waits_for_a_member_with_a_clean_session() {
 }
 
 #[test]
+#[cfg_attr(not(feature = "cluster"), ignore = "needs the feature `cluster`")]
 fn suspended_share_of_a_clean_session_survives_a_handover() {
     let attach = |broker: &mut TestBroker| {
         let name = "device".into();
