@@ -100,7 +100,7 @@ def copy_to(work):
         if target.is_file() and target.read_bytes() == source.read_bytes():
             continue
         target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(source, target)
+        shutil.copy(source, target)
     for path in work.rglob("*"):
         if path.is_file() and path not in wanted:
             path.unlink()
