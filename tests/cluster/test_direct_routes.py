@@ -135,7 +135,7 @@ def test_trace_ends_a_quiet_route(shared, tmp_path):
     with contextlib.closing(Publisher(first, "traced")) as publisher:
         publisher.await_route()
         wait_until(lambda: home.metric("robust_broker_direct_messages_total") == first.metric(DIRECT), "a report")
-        with Ctl(tmp_path, home).start("trace", "--filter", "traced") as trace:
+        with Ctl(tmp_path, home).start("trace", "--filter", "traced", "--for", "30s") as trace:
             try:
                 # Without a trace, a quiet route lasts for ten seconds.
                 wait_until(lambda: home.metric("robust_broker_direct_routes") == 0, "the route has ended", 6)

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use broker_api::{
-    AckLevel, ConnId, DIRECT_SUBJECTS_MAX, DirectGrant, DirectRequest, DirectRouteId,
+    AckLevel, ClientReport, ConnId, DIRECT_SUBJECTS_MAX, DirectGrant, DirectRequest, DirectRouteId,
     DirectTargets, DirectTraffic, Matched, Publish, Published, Reply, Request, SessionRequest,
     ShardRequest,
 };
@@ -182,8 +182,14 @@ fn live_subject(request: &Request) -> Option<&Subject> {
 /// Returns `true` if a request needs no order with the connection's live messages.
 #[inline]
 fn is_independent(request: &Request) -> bool {
-    matches!(request, Request::Session(SessionRequest::Settle(_)))
-        || matches!(request, Request::Shard(shard_request) if **shard_request == ShardRequest::Barrier)
+    if let Request::Shard(shard_request) = request {
+        return **shard_request == ShardRequest::Barrier;
+    }
+
+    // The worker reports the traffic of every active connection periodically. The report only
+    // counts messages, so it may overtake them.
+    let Request::Session(request) = request else { return false };
+    matches!(request, SessionRequest::Settle(_) | SessionRequest::Report(ClientReport::Traffic(_)))
 }
 
 impl ShardRouter {

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use broker::KernelSlot;
 use broker_api::{
-    AttachSession, ConnId, Expiry, Now, Publish, Request, RequestId, SessionRequest, ShardId,
-    Subscribe, SubscriptionGroup,
+    AttachSession, ClientReport, ConnId, Expiry, Now, Publish, Request, RequestId, SessionRequest,
+    ShardId, Subscribe, SubscriptionGroup,
 };
 use model::filter::Filter;
 use model::record::{Address, DeliveryGuarantee, Record};
@@ -248,6 +248,24 @@ fn busy_publisher_bypasses_the_home() {
         .into_iter()
         .for_each(|subscriber| assert_eq!(cluster.received(subscriber), up_to(next)));
     cluster.assert_no_state();
+}
+
+#[test]
+fn traffic_report_keeps_the_route_open() {
+    let mut cluster = Cluster::new(1);
+    let mut next = 0;
+    let subscriber = cluster.subscriber(2, "a", None);
+    let publisher = cluster.connect(1);
+    cluster.warm_up(publisher, &mut next);
+    let before = cluster.direct_messages();
+
+    let report = SessionRequest::Report(ClientReport::Traffic(Box::default()));
+    cluster.request(publisher, None, report.into());
+    cluster.publish(publisher, &mut next, 10);
+    cluster.settle();
+
+    assert_eq!(cluster.direct_messages() - before, 10);
+    assert_eq!(cluster.received(subscriber), up_to(next));
 }
 
 #[test]
